@@ -185,5 +185,7 @@ installed: $(STAMP) ## build and install the wheel, and run the steps in docs/ge
 image: $(STAMP) ## build the image and run the steps in docs/guides/deployment.md; needs root and Podman
 	@$(PY) -m pytest -q -s tests/infra/first_run.py
 
-clean: down ## stop the stack, and delete the environment and all data
+clean: ## stop the stack, and delete the environment and all data; FORCE=1: even the only copy of your rows
+	@[ -n "$(FORCE)" ] || [ ! -d .stack ] || [ ! -x $(PY) ] || $(PY) -m tiering.monitor.ownership
+	@$(MAKE) --no-print-directory down
 	@rm -rf $(VENV) .stack build .env

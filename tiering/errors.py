@@ -5,7 +5,7 @@
     ├─ PermanentError      do not retry          PolicyError · SettingsError · AccessDenied · NotFound (BadArgument) ·
     │                                            AlreadyExists · SchemaMismatch · StoreFull · HeldError ·
     │                                            ObjectLocked · InDeepArchive · KeyMissing · LedgerVersionMismatch ·
-    │                                            NoProgress
+    │                                            NotReconciled · NotOwner · NoProgress
     └─ VerificationError   stop, keep every copy, page someone   FingerprintMismatch · CorruptCopy
 
 Only the adapters in `stores/` folders map drivers' exceptions to these.
@@ -123,6 +123,10 @@ class HeldError(PermanentError):
 
 class NotReconciled(PermanentError):
     """The stores are at different points in time after a restore or failover. `tiering reconcile` resolves this."""
+
+
+class NotOwner(PermanentError):
+    """The database is a copy or has been replaced, or a store is another installation's. Nothing may be written."""
 
 
 class NoProgress(PermanentError):

@@ -81,6 +81,7 @@ SECTIONS = {
         "drill": "recovery:drill",
         "recover": "recovery:recover",
         "reconcile": "reconcile:reconcile",
+        "take-over": "take_over:take_over",
         "rebuild": "rebuild:rebuild",
         "evidence": "recovery:evidence_app",
         "heartbeat": "recovery:heartbeat",

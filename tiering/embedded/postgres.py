@@ -16,7 +16,7 @@ from tiering.embedded.errors import read_log_tail
 from tiering.embedded.processes import Command, bare_environment, chown_to_nobody, may_serve, run_tool
 from tiering.embedded.programs import program_path
 from tiering.embedded.state import Origin, State, write_private
-from tiering.stores.postgres.restored import remove_restore_settings
+from tiering.stores.postgres.restored import STACK_FOLDER, remove_restore_settings
 
 USER = "tiering"
 PREFECT = "prefect"
@@ -120,7 +120,8 @@ class Postgres:
 
     def commands(self) -> Sequence[Command]:
         """Return the command that starts the postmaster."""
-        return [self._command(self.name, [self.bin / "postgres", "-D", self._data])]
+        folder = f"{STACK_FOLDER}={self._state.directory.stat().st_ino}"
+        return [self._command(self.name, [self.bin / "postgres", "-D", self._data, "-c", folder])]
 
     def is_ready(self) -> bool:
         """Return whether the server accepts connections and has finished recovery."""

@@ -32,6 +32,7 @@ from tiering.stores.keyring import Keyring
 from tiering.stores.ledger import compliance as ledger
 from tiering.stores.limits import fetch_bytes
 from tiering.stores.opening import Stores
+from tiering.stores.owner.plan import LAKE, VAULT, RefusalKind
 from tiering.stores.ports import ObjectStore
 
 log = logging.getLogger(__name__)
@@ -42,6 +43,7 @@ TIMEOUT_SECONDS = 10
 RECORD_BYTES_MAX = 64 << 20
 PARALLEL_REQUESTS = 8
 _KEY = re.compile(rf"{PREFIX}([a-z]+/[0-9a-f]{{32}})(\.[0-9a-f]+)?")
+_INSTALLATION = re.compile(rb'{"installation_id":"([0-9a-f-]+)"')
 
 Record = HoldChange | ErasureRequest | ErasureCertificate | ErasedObjects
 AnyRecord = TypeVar("AnyRecord", HoldChange, ErasureRequest, ErasureCertificate, ErasedObjects)
@@ -55,6 +57,8 @@ class _Location:
     name: str
     objects: ObjectStore
     keys: Keyring | None = None
+    store: str = ""
+    """Its name among the stores that have an owner; empty for a mirror."""
     listed: dict[str, list[str]] = field(default_factory=dict)
     problem: str = ""
 
@@ -90,7 +94,7 @@ def add(stores: Stores, records: Sequence[Record], *, requires_lake: bool = Fals
         BadArgument: a record contains text that cannot be stored.
         StoreUnavailable: `requires_lake` is set and the lake bucket cannot be written.
     """
-    bodies = dict(map(_encode, records))
+    bodies = dict(_encode(record, stores.ownership.installation_id()) for record in records)
     if not bodies:
         return []
     locations, problems = _open(stores)
@@ -106,7 +110,7 @@ def synchronize(stores: Stores, kind: str = "") -> list[str]:
     locations, problems = _open(stores)
     _on_each(locations, lambda location: location.scan(kind))
     known = ledger.record_names(stores.warm, kind)
-    fetched = _fetch(locations, known, problems)
+    fetched = _fetch_own(stores, locations, known, problems)
     ledger.put_records(stores.warm, fetched)
     lacking = [name for name in known | fetched.keys() if any(location.lacks(name) for location in locations)]
     if lacking:
@@ -124,7 +128,7 @@ def read(stores: Stores, form: type[AnyRecord], *, is_synchronized: bool = False
     if not is_synchronized:
         locations, problems = _open(stores)
         _on_each(locations, lambda location: location.scan(form.KIND))
-        bodies |= _fetch(locations, bodies.keys(), problems)
+        bodies |= _fetch_own(stores, locations, bodies.keys(), problems)
         _report(locations, problems)
     return _decode(form, bodies)
 
@@ -158,7 +162,7 @@ class BucketRecords:
 
 def _open(stores: Stores) -> tuple[list[_Location], list[str]]:
     """Return the locations, this region's lake bucket first, and a sentence for each that is misconfigured."""
-    locations, problems = [_Location("the lake bucket", stores.objects)], []
+    locations, problems = [_Location("the lake bucket", stores.objects, store=LAKE)], []
     try:
         for region, bucket in stores.open_regions().items():
             locations.append(_Location(f"region {region}", replace(bucket, timeout_seconds=TIMEOUT_SECONDS)))
@@ -166,7 +170,7 @@ def _open(stores: Stores) -> tuple[list[_Location], list[str]]:
         problems.append(f"The compliance records in other regions are not up to date: {exc}")
     try:
         if backups := stores.open_backups(TIMEOUT_SECONDS):
-            locations.append(_Location("the backup location", *backups))
+            locations.append(_Location("the backup location", *backups, store=VAULT))
     except errors.SettingsError as exc:
         problems.append(f"The compliance records in the backup location are not up to date: {exc}")
     return locations, problems
@@ -181,6 +185,25 @@ def _on_each(locations: Sequence[_Location], action: Callable[[_Location], None]
 
     with ThreadPoolExecutor(PARALLEL_REQUESTS, "compliance") as pool:
         list(pool.map(attempt, locations))
+
+
+def _fetch_own(
+    stores: Stores, locations: Sequence[_Location], known: Collection[str], problems: list[str]
+) -> dict[str, bytes]:
+    """Like `_fetch`, without the records of other installations. An old record has no ID, so its location decides."""
+    installation_id = stores.ownership.installation_id()
+    for location in locations:
+        if location.store and any(name not in known for name in location.listed):
+            survey = stores.ownership.survey([location.store])
+            if survey.refusal and survey.refusal.kind is RefusalKind.STRANGER:
+                location.listed, location.problem = {}, survey.refusal.cause
+    fetched = _fetch(locations, known, problems)
+    return {name: body for name, body in fetched.items() if not _is_foreign(body, installation_id)}
+
+
+def _is_foreign(body: bytes, installation_id: str) -> bool:
+    found = _INSTALLATION.match(body)
+    return bool(found and installation_id and found[1].decode() != installation_id)
 
 
 def _fetch(locations: Sequence[_Location], known: Collection[str], problems: list[str]) -> dict[str, bytes]:
@@ -217,7 +240,7 @@ def _name(kind: str, body: bytes) -> str:
     return f"{kind}/{hashlib.sha256(body).hexdigest()[:32]}"
 
 
-def _encode(record: Record) -> tuple[str, bytes]:
+def _encode(record: Record, installation_id: str) -> tuple[str, bytes]:
     """Return a record's name and content. One that the ledger would reject must never be written: it would stay."""
     hint = "Use UTF-8 text without NUL characters."
     if "\0" in getattr(record, "reason", ""):
@@ -226,6 +249,8 @@ def _encode(record: Record) -> tuple[str, bytes]:
         body = _ADAPTERS[record.KIND].dump_json(record)
     except ValueError as exc:
         raise errors.BadArgument("record", "the reason", "it is not valid Unicode", hint) from exc
+    if installation_id:
+        body = b'{"installation_id":"%s",%s' % (installation_id.encode(), body[1:])
     return _name(record.KIND, body), body
 
 

@@ -26,6 +26,7 @@ from tiering.stores.ledger.objects import ObjectRecord, forget_objects, list_obj
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
 from tiering.stores.ledger.survey import homes, lease_owners
 from tiering.stores.opening import Stores
+from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
 from tiering.stores.ports import ObjectStat
 
 if TYPE_CHECKING:
@@ -117,6 +118,8 @@ def _by_unit(stores: Stores, dataset: Dataset) -> dict[datetime, list[ObjectReco
         known = {record.key: record for record in list_objects(connection, dataset=dataset.name, bucket=bucket)}
     by_unit: dict[datetime, list[ObjectRecord]] = {}
     for stat in stores.files.list(dataset.prefix):
+        if stat.key.startswith(OWNER_PREFIX):
+            continue
         record = known.get(stat.key)
         if record is None or not _is_same(record, stat):
             begin, _ = unit_of(stat.modified_at, dataset.unit)

@@ -17,6 +17,7 @@ from tiering.model import Unit
 from tiering.stores.ledger.compliance import HoldRow, hold_rows, server_time
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
+from tiering.stores.owner.plan import LAKE
 from tiering.stores.postgres.connection import lock_name
 
 
@@ -30,6 +31,7 @@ def place(stores: Stores, dataset: str, begin: datetime | None, reason: str, act
     """
     if not reason.strip():
         raise errors.BadArgument("hold", dataset, "the reason is empty", "Give the case or the order as the reason.")
+    stores.ownership.require("place a hold", [LAKE])
     with _current(stores, actor) as changes:
         placed_at = server_time(stores.warm)
         ends = {name: _placements(changes, (name, begin)) for name in _relatives(stores, dataset)}
@@ -44,6 +46,7 @@ def place(stores: Stores, dataset: str, begin: datetime | None, reason: str, act
 
 def lift(stores: Stores, dataset: str, begin: datetime | None, reason: str, actor: str) -> list[str]:
     """Lift a hold; NotFound if there is none. Return a sentence for each location that the record did not reach."""
+    stores.ownership.require("lift a hold", [LAKE])
     with _current(stores, actor) as changes:
         ends = {name: placed for name in _relatives(stores, dataset) if (placed := _placements(changes, (name, begin)))}
         problems = compliance.add(

@@ -61,10 +61,14 @@ def install_schemas(stores: Stores, *, repair: bool = False) -> None:
 
     Raises:
         LedgerVersionMismatch: the ledger is newer than this program.
+        NotOwner: the database is a copy, or a store belongs to another installation. Nothing was created.
         SettingsError: the hot and warm URLs differ but point to the same database.
     """
     _require_two_databases(stores)
+    stores.ownership.require("install", stores.ownership.holders if repair else ())
     install_ledger(stores.warm, repair=repair)
+    if not stores.ownership.installation_id():
+        stores.ownership.require("install")
     if not stores.is_one_database:
         with stores.hot.transaction("install", stores.hot.name) as connection:
             lock_name(connection, "tiering.install")

@@ -86,7 +86,8 @@ def write_batches(
     details to record.
     """
     stores, dataset, unit = work.stores, work.dataset, work.unit
-    about = Description(unit, work.record.move_id, tuple((c.field_id, c.name, c.pg_type) for c in columns))
+    described = tuple((column.field_id, column.name, column.pg_type) for column in columns)
+    about = Description(unit, work.record.move_id, described, work.stores.ownership.installation_id())
     # An unlinked file, which the kernel frees even if this process is killed.
     with tempfile.TemporaryFile(dir=stores.scratch_dir) as file, ThreadPoolExecutor(1) as beside:
         table = beside.submit(ensure_table, stores, dataset, columns, [unit])

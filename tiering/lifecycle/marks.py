@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import secrets
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -55,17 +55,25 @@ def require_reconciled(stores: Stores, operation: str, needs: Collection[str] = 
     """Refuse an operation while the stores diverge, unless `stores.is_reconciling`.
 
     Raises:
+        NotOwner: the database is a copy or a stranger, for which reconciling is no remedy.
         NotReconciled: the stores diverge.
         TieringError: one of the stores named in `needs` cannot be read.
     """
     if not stores.is_reconciling:
-        _Check(stores, needs, is_thorough=True).require(operation)
+        _Check(stores, needs, is_thorough=True).require_owner(operation).require(operation)
 
 
 def warn_if_diverged(stores: Stores) -> None:
     """Log a warning while the stores diverge. For dry runs and plans, which go on working."""
     if not stores.is_reconciling and (found := divergences(stores)):
-        log.warning("%s. This result may be wrong. %s", plan.describe(found), plan.REMEDY)
+        log.warning("%s. This result may be wrong. %s", *explain(stores, found))
+
+
+def explain(stores: Stores, found: Sequence[Divergence]) -> tuple[str, str]:
+    """Return the cause and the remedy of divergences. A copy or a stranger has them too, and must not reconcile."""
+    if refusal := stores.ownership.survey([divergence.store for divergence in found]).refusal:
+        return refusal.cause, refusal.hint
+    return plan.describe(found), plan.REMEDY
 
 
 def advance(stores: Stores, needs: Collection[str] = ()) -> Mark | None:
@@ -74,13 +82,13 @@ def advance(stores: Stores, needs: Collection[str] = ()) -> Mark | None:
     Raises:
         TieringError: one of the stores named in `needs` cannot be read or written.
     """
-    check = _Check(stores, needs)
+    check = _Check(stores, needs).require_owner("write a high-water mark")
     return None if check.record() else check.advance()
 
 
 def guard_move(stores: Stores, operation: str, needs: Collection[str], *, advances: bool) -> None:
     """Run `require_reconciled` and, if `advances`, `advance` for a step of a move, with one cheap check for both."""
-    check = _Check(stores, needs, is_hasty=True)
+    check = _Check(stores, needs, is_hasty=True).require_owner(operation)
     if not stores.is_reconciling:
         check.require(operation)
     if advances and not check.found:
@@ -103,7 +111,10 @@ def require_readable(stores: Stores, dataset: Dataset, begin: datetime) -> None:
         needs -= {WARM_MONGO}
     check = _Check(stores, needs, only=needs)
     if found := plan.affecting(check.found, needs):
-        plan.require_unaffected(dataset.name, begin, found, check.marks, own)
+        try:
+            plan.require_unaffected(dataset.name, begin, found, check.marks, own)
+        except errors.NotReconciled as exc:
+            raise errors.NotReconciled(exc.operation, exc.subject, *explain(stores, found)) from None
 
 
 def stores_of(stores: Stores, dataset: Dataset) -> frozenset[str]:
@@ -259,6 +270,14 @@ class _Check:
             with suppress(errors.StoreUnavailable, errors.NotFound, errors.AccessDenied):
                 ledger.record(self.stores.warm, self.new, self.state.settled)
         return self.found
+
+    def require_owner(self, operation: str) -> _Check:
+        """Raise NotOwner unless the database owns the stores that were read. Return this check."""
+        if not self.found:
+            self.stores.ownership.require(operation, self.holders, self.needs)
+        elif refusal := self.stores.ownership.survey(self.holders).refusal:  # leaves a replaced store empty
+            raise refusal.error(operation)
+        return self
 
     def require(self, operation: str) -> None:
         """Raise NotReconciled if the stores diverge."""

@@ -13,6 +13,7 @@ from tiering.model.text import plural
 from tiering.stores.ledger.objects import ObjectRecord
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
+from tiering.stores.owner.plan import LAKE
 
 UNREADABLE = StorageClass.DEEP_ARCHIVE
 
@@ -61,6 +62,8 @@ def require_present(stores: Stores, records: Sequence[UnitRecord]) -> None:
     if missing := [record for record in cold if record.location not in listed]:
         more = f", as are those of {plural(len(missing) - 1, 'later unit')}" if len(missing) > 1 else ""
         hint = "Run `tiering reconcile`: it returns a unit to its superseded copy, or reports what is lost."
+        if refusal := stores.ownership.survey([LAKE]).refusal:
+            more, hint = f"{more}: {refusal.cause}", refusal.hint
         raise errors.NotReconciled(
             "read", missing[0].unit.name, f"its object {missing[0].location} is missing{more}", hint
         )

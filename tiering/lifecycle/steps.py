@@ -193,7 +193,7 @@ def _collecting(move_id: int, leased: dict[int, errors.LeaseHeld], failed: dict[
     except errors.LeaseHeld as exc:
         leased[move_id] = exc
     except Exception as exc:
-        if isinstance(exc, errors.NotReconciled):
+        if isinstance(exc, errors.NotReconciled | errors.NotOwner):
             raise
         failed[move_id] = exc
 

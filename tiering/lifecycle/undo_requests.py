@@ -171,7 +171,7 @@ def undo(
 def _undo_one(stores: Stores, dataset: Dataset, one: Undoable, now: datetime, actor: str, reason: str) -> Undoable:
     try:
         done = return_unit(stores, dataset, one.begin, now, actor, reason, latest_id=one.move_id)
-    except errors.NotReconciled:
+    except (errors.NotReconciled, errors.NotOwner):
         raise
     except errors.TieringError as exc:
         return replace(one, refusal=f"{exc.cause}. {exc.hint}".rstrip(". "), warning="")

@@ -32,6 +32,7 @@ from tiering.lifecycle.row_obstacles import obstacles_of
 from tiering.model import Column, Dataset, Form, Policies
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.servers import BucketFacts
+from tiering.monitor.ownership import check_only_copy, check_owner
 from tiering.monitor.plan.doctor import (
     Remark,
     Verdict,
@@ -94,7 +95,10 @@ def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".sta
             yield from _run_check("hot collections", lambda: (r for one in moving for r in _times(stores, one)))
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
             yield from _run_check("policy", partial(_definitions, stores))
-        yield from _run_check("ledger", partial(_marks, stores))
+        yield from (owner := _run_check("ledger", partial(check_owner, stores)))
+        if not any(remark.topic == "owner" and remark.verdict is Verdict.PROBLEM for remark in owner):
+            yield from _run_check("ledger", partial(_marks, stores))
+        yield from _run_check(str(stack_dir), partial(check_only_copy, settings, stores, stack_dir))
         is_installed = all(remark.verdict is Verdict.OK for remark in ledger)
         yield from _run_check("policy", partial(check_probes, settings, stores, is_installed=is_installed))
         yield from _run_check("policy", partial(check_slots, settings))

@@ -1,6 +1,6 @@
 """Remove an installation from the databases, once every row is back in the application's tables and collections.
 
-The ledger goes last, so a killed run can be repeated. Buckets and backups stay.
+The ledger goes last, so a killed run can be repeated. Buckets and backups stay, with a claim that records the end.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.trash import has_open_erasure
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
+from tiering.stores.owner.take_over import end_installation
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 
@@ -72,6 +73,7 @@ def uninstall(stores: Stores, actor: str) -> list[str]:
         if obstacles := find_obstacles(stores):
             raise errors.PermanentError("uninstall", "refused", " ".join(obstacles).removesuffix("."))
         audit(connection, actor, "uninstall", "", None, {})
+    end_installation(stores.ownership, actor)
     collections = [dataset for dataset in stores.policies.datasets if dataset.form is Form.DOCUMENTS]
     for server in (stores.hot_documents, stores.warm_documents):
         if server.is_named:

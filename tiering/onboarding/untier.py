@@ -168,7 +168,7 @@ def _bring_back(
                 _patiently(_end_move, stores, dataset, one.unit, now, actor)
                 _patiently(_recall, stores, dataset, one.unit, now, actor)
                 problem = EFFECTS[dataset.form].finish(stores, dataset, one.unit)
-        except (errors.NotReconciled, errors.StoreUnavailable, errors.StoreFull):
+        except (errors.NotReconciled, errors.NotOwner, errors.StoreUnavailable, errors.StoreFull):
             raise
         except errors.TieringError as exc:
             problem = str(exc)

@@ -61,6 +61,8 @@ class Live:
         if self.stores & set(RECONCILED):
             try:
                 marks.declare_in(bucket_of(self.settings, self.settings.lake_bucket), reason)
+            except errors.NotOwner:  # a copy must not overwrite the stores that it shares
+                raise
             except errors.TieringError as exc:
                 log.warning("the recovery could not be recorded in the lake bucket: %s", exc)
 

@@ -48,6 +48,7 @@ from tiering.stores.objects.client import is_aws
 from tiering.stores.objects.directory import BackupDirectory
 from tiering.stores.objects.inventory import LANES, Both, Difference, compare, has, has_same_hash
 from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
 from tiering.stores.ports import ObjectStat
 from tiering.stores.servers.heartbeat import PREFIX as HEARTBEATS
 from tiering.stores.servers.heartbeat import ObjectBeats
@@ -55,7 +56,7 @@ from tiering.stores.servers.heartbeat import ObjectBeats
 log = logging.getLogger(__name__)
 
 _NOTES = f"{OWN}gone-"
-_BOOKKEEPING = (compliance.PREFIX, mark_holders.PREFIX)
+_BOOKKEEPING = (compliance.PREFIX, mark_holders.PREFIX, OWNER_PREFIX)
 """Objects that are written again into a bucket that was lost, and so do not show that it is intact."""
 
 _TAIL_KEYS = 32

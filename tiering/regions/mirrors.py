@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from typing_extensions import override
@@ -23,6 +24,8 @@ from tiering.regions.mirror import Mirror, open_mirror
 from tiering.service import Reporter, Service
 from tiering.settings import load_settings
 from tiering.stores.objects.inventory import Difference
+from tiering.stores.owner.guard import standalone_guard
+from tiering.stores.owner.plan import FILES, LAKE, VAULT
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +47,12 @@ class PrimaryCheck:
                 if self._lease and (holder := self._lease.primary()) is not None:
                     self._primary = holder
         return self._primary == self._own
+
+
+def _guarded(regions: Regions, pair: Pair) -> Pair:
+    """Let only the owner of a bucket write to its mirror, and not if the mirror is another installation's bucket."""
+    name = {"lake": LAKE, "files": FILES, "backups": VAULT}[pair.name]
+    return replace(pair, target=replace(pair.target, guard=standalone_guard(regions.settings, name, pair.target)))
 
 
 class Mirrors(Service):
@@ -147,7 +156,7 @@ class Mirrors(Service):
             found = find_pairs(regions, regions.own, region)
             for pair in (pair for pair in found.usable if (region, pair.name) not in running):
                 self._is_primary = self._is_primary or PrimaryCheck(regions)
-                self.mirrors.append(open_mirror(regions, pair, self._is_primary))
+                self.mirrors.append(open_mirror(regions, _guarded(regions, pair), self._is_primary))
             self.unmirrored += found.problems.values()
             for text in (*(f"no mirror of the {name}: {exc}" for name, exc in found.problems.items()), *found.warnings):
                 self._report_once(f"{region}: {text}")

@@ -15,6 +15,7 @@ from tiering.model.regions import RegionPolicy
 from tiering.regions.config import load_places
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.opening import open_region_lake, open_stores
+from tiering.stores.owner.take_over import take_over
 
 OLD_REGION_TIMEOUT_SECONDS = 10
 
@@ -40,6 +41,7 @@ def reconcile_region(
     with open_stores(settings.model_copy(update=own), load_policies(settings.policies)) as opened:
         stores = replace(opened, open_mirrors=lambda: mirrors, open_regions=lambda: buckets)
         try:
+            take_over(stores.ownership, actor, needs_every_store=False)
             with suppress(errors.NotFound):  # no ledger is installed
                 invalidate_cache(stores)  # this region's cache may have missed writes, or not be a replica at all
             done = reconcile(stores, datetime.now(UTC), actor, reapply)

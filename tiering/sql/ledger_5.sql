@@ -8,6 +8,7 @@ CREATE TABLE IF NOT EXISTS tiering.installation (
     installation_id text    NOT NULL,
     claim           jsonb   NOT NULL                      -- as the buckets hold it under _owner/
 );
+GRANT SELECT ON tiering.installation TO PUBLIC;           -- every role that writes to a bucket checks it
 
 -- Dataset definitions ----------------------------------------------------------------------------------------
 

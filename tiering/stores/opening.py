@@ -9,17 +9,19 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pydantic import SecretStr
-
 from tiering import errors
 from tiering.model import Policies
 from tiering.settings import RegionSettings, Settings, load_region_settings
 from tiering.stores.ledger.schema import LedgerDatabase
 from tiering.stores.ledger.units import Ledger
+from tiering.stores.mongo.opening import open_documents
 from tiering.stores.objects.backups import backup_objects
 from tiering.stores.objects.ownership import require_ours
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.ports import ObjectStore
+from tiering.stores.owner.guard import Ownership
+from tiering.stores.owner.holders import open_holders
+from tiering.stores.owner.plan import FILES, HOT_MONGO, LAKE, VAULT, WARM_MONGO
+from tiering.stores.ports import BeforeWrite, ObjectStore
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.redis.heat import HeatCounters
 from tiering.stores.warm.native import WarmTables
@@ -49,6 +51,8 @@ class Stores:
     is_one_database: bool
     scratch_dir: Path | None
     heat: HeatCounters
+    ownership: Ownership
+    """Every bucket and MongoDB here checks it before a write."""
     open_mirrors: Callable[[], dict[str, S3Objects]] = dict
     """Returns region name → lake bucket for every other region that could take over."""
     open_regions: Callable[[], dict[str, S3Objects]] = dict
@@ -95,14 +99,21 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
     """
     warm = LedgerDatabase(settings.warm_pg_url, migrates=migrates)
     hot = warm if settings.is_one_database else Postgres(settings.hot_pg_url, "hot PostgreSQL")
-    objects = S3Objects(
-        settings.s3_url, settings.lake_bucket, settings.s3_access_key, settings.s3_secret_key, settings.s3_region
-    )
-    files = replace(objects, bucket=settings.files_bucket)
     heat = HeatCounters(settings.redis_url, timeout_seconds=HEAT_SECONDS)
     with ExitStack() as closing:
         for store in (hot, warm, heat):
             closing.callback(store.close)
+
+        @cache
+        def open_guarded_documents() -> tuple[Documents, Documents]:
+            hot_documents, warm_documents = open_documents(settings, closing)
+            hot_documents.guard, warm_documents.guard = ownership.guard(HOT_MONGO), ownership.guard(WARM_MONGO)
+            return hot_documents, warm_documents
+
+        ownership = Ownership(warm, hot, open_holders(settings, open_guarded_documents))
+        keys = settings.s3_access_key, settings.s3_secret_key, settings.s3_region
+        objects = S3Objects(settings.s3_url, settings.lake_bucket, *keys, guard=ownership.guard(LAKE))
+        files = replace(objects, bucket=settings.files_bucket, guard=ownership.guard(FILES))
 
         @cache
         def open_lake() -> IcebergLake:
@@ -111,16 +122,6 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             lake = IcebergLake(settings.warm_pg_url, objects)
             closing.callback(lake.close)
             return lake
-
-        @cache
-        def open_documents() -> tuple[Documents, Documents]:
-            from tiering.stores.mongo.documents import Documents
-
-            url = settings.hot_mongo_url or SecretStr("")
-            both = Documents(url, "hot MongoDB"), Documents(settings.warm_mongo_url or url, "warm MongoDB")
-            for documents in both:
-                closing.callback(documents.close)
-            return both
 
         yield Stores(
             policies=policies,
@@ -132,35 +133,38 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             objects=objects,
             files=files,
             lake_bucket=settings.lake_bucket,
-            open_documents=open_documents,
+            open_documents=open_guarded_documents,
             is_one_database=settings.is_one_database,
             scratch_dir=settings.scratch_dir,
             heat=heat,
-            open_mirrors=partial(_open_mirrors, settings, policies),
-            open_regions=partial(_open_mirrors, settings, policies, needs_database=False),
-            open_backups=partial(_open_backups, settings),
+            ownership=ownership,
+            open_mirrors=partial(_open_mirrors, settings, policies, objects.guard),
+            open_regions=partial(_open_mirrors, settings, policies, objects.guard, needs_database=False),
+            open_backups=partial(_open_backups, settings, ownership.guard(VAULT)),
             region=settings.region or (policies.regions.primary if policies.regions else ""),
         )
 
 
-def _open_backups(settings: Settings, timeout_seconds: int) -> tuple[ObjectStore, Keyring] | None:
+def _open_backups(settings: Settings, guard: BeforeWrite, timeout_seconds: int) -> tuple[ObjectStore, Keyring] | None:
     from tiering.stores.keyring import Keyring  # deferred: most commands need no cryptography
 
     if not settings.backup_key:
         return None
     keys = Keyring(settings.backup_key)
     keys.newest()
-    return backup_objects(settings, timeout_seconds), keys
+    return replace(backup_objects(settings, timeout_seconds), guard=guard), keys
 
 
-def _open_mirrors(settings: Settings, policies: Policies, *, needs_database: bool = True) -> dict[str, S3Objects]:
+def _open_mirrors(
+    settings: Settings, policies: Policies, guard: BeforeWrite | None, *, needs_database: bool = True
+) -> dict[str, S3Objects]:
     """Return the lake's mirrors; with `needs_database`, only those in regions that can take over."""
     regions, mirrors = policies.regions, {}
     for name in regions.names if regions else ():
         is_own = regions is not None and name == (settings.region or regions.primary)
         place = None if is_own else load_region_settings(settings, name, is_own=False)
         if place and (place.hot_pg_url or not needs_database) and (lake := open_region_lake(place)):
-            mirrors[name] = lake
+            mirrors[name] = replace(lake, guard=guard)
     return mirrors
 
 

@@ -5,11 +5,14 @@ Every implementation passes the contract suite in `tests/stores/objects/`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from typing import IO, BinaryIO, Protocol
+
+BeforeWrite = Callable[[bool], None]
+"""Is called before each change to a store, with whether it deletes. It raises to refuse the change."""
 
 
 @dataclass(frozen=True, slots=True)

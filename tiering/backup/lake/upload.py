@@ -19,6 +19,7 @@ from tiering.errors import AlreadyExists
 from tiering.model.backup import Backup
 from tiering.model.text import plural
 from tiering.stores.objects.s3 import S3Objects, has_lock
+from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +95,7 @@ def find_lost_buckets(versions: Sequence[Version], buckets: Mapping[str, S3Objec
     lost = []
     for role, bucket in buckets.items():
         keys = {one.key for one in versions if one.is_current and one.bucket == role}
+        keys = {key for key in keys if not key.startswith(OWNER_PREFIX)}
         keys = {key for key in keys if role == LAKE and key.startswith(f"{LAKE}/")} or keys
         if not bucket.describe_bucket()[0] or not any(stat.key in keys for stat in bucket.list()):
             lost.append(role)

@@ -32,8 +32,9 @@ class OplogArchiveService(Service):
         self, report: Reporter, source: str | None = None, full: bool = True, again_seconds: float = RETRY_SECONDS
     ) -> None:
         self._report, self._full, self._again_seconds = report, full, again_seconds
-        self.source, self._url = choose_source(load_settings(), StoreName.MONGODB, source)
-        self._catalogue = open_catalogue()
+        settings = load_settings()
+        self.source, self._url = choose_source(settings, StoreName.MONGODB, source)
+        self._catalogue = open_catalogue(settings)
         self._archived: oplog.Archived | None = None
         self._gaps = 0
         self._is_check_due = full

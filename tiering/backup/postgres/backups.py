@@ -35,6 +35,7 @@ from tiering.model.text import plural
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.postgres.connection import Postgres
+from tiering.stores.postgres.restored import mark_as_replacement
 from tiering.stores.servers.heartbeat import PostgresBeats
 from tiering.stores.servers.shapes import postgres_shape
 
@@ -116,6 +117,7 @@ class PostgresBackups(StoreBackups):
             self.catalogue, Target(TargetKind.TIME, at, timeline=self._number()), Path(place), self.source, _tools(),
             purpose=Purpose.PRIMARY, vacate=(lambda: remarks.append(move_aside(Path(place)))) if occupant else None,
         )  # fmt: skip
+        mark_as_replacement(restored.directory)
         return _summary(restored) + "".join(remarks)
 
     @override

@@ -42,7 +42,7 @@ class WalArchiveService(Service):
         settings = load_settings()
         self.source, self._url = choose_source(settings, StoreName.POSTGRESQL, source)
         self._patroni = patroni_of(settings, self.source)
-        self._catalogue = open_catalogue()
+        self._catalogue = open_catalogue(settings)
         self._receiver = Receiver(self._catalogue, self._url, self.source, slot, name, report=report)
         take_full = self._take_full if full else None
         self._watch = Watch(self._catalogue, self._url, self.source, report=report, take_full=take_full)

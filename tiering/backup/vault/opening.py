@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tiering import errors
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.objects.backups import backup_objects
 from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.owner.guard import kit_guard, standalone_guard
+from tiering.stores.owner.plan import FILES, LAKE, VAULT
 
 
 def vault_of(settings: Settings | RecoverySettings) -> Vault:
@@ -16,9 +20,13 @@ def vault_of(settings: Settings | RecoverySettings) -> Vault:
         raise errors.SettingsError("open the vault", "TIERING_BACKUP_KEY", "not set", hint)
     keys = Keyring(settings.backup_key)
     keys.newest()
-    return Vault(backup_objects(settings), keys)
+    guard = standalone_guard(settings, VAULT) if isinstance(settings, Settings) else kit_guard(settings)
+    return Vault(replace(backup_objects(settings), guard=guard), keys)
 
 
 def bucket_of(settings: Settings | RecoverySettings, name: str) -> S3Objects:
-    """Open a bucket at the lake's endpoint."""
-    return S3Objects(settings.s3_url, name, settings.s3_access_key, settings.s3_secret_key, settings.s3_region)
+    """Open a bucket at the lake's endpoint. With full settings, only the owner can write to it."""
+    bucket = S3Objects(settings.s3_url, name, settings.s3_access_key, settings.s3_secret_key, settings.s3_region)
+    if isinstance(settings, Settings):
+        return replace(bucket, guard=standalone_guard(settings, LAKE if name == settings.lake_bucket else FILES))
+    return bucket

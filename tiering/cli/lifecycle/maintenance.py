@@ -56,6 +56,7 @@ def install(
         creation.create_buckets(stores, enables_lock=enables_lock)
         if backed_up_stores(settings := load_settings()):
             location.create_bucket(settings)
+        stores.ownership.require("install", stores.ownership.holders)  # claims the new buckets
         holds.reapply(stores, actor())
         erased.synchronize(stores)
         rows = []

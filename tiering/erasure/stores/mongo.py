@@ -70,7 +70,7 @@ def remove(
     mine = _is_person(path, person.name)
     filters = {"$and": [mine, {"$nor": kept}]} if kept else mine
     with mapped("remove a person from", collection):
-        return int(documents._collection(collection).delete_many(filters).deleted_count)
+        return int(documents.writable(collection, is_deletion=True).delete_many(filters).deleted_count)
 
 
 def mentions(documents: Documents, collection: str, is_in: Callable[[bytes], bool]) -> int:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 
-from tiering.errors import NotReconciled, ObjectLocked, TieringError, TransientError
+from tiering.errors import NotOwner, NotReconciled, ObjectLocked, TieringError, TransientError
 from tiering.lifecycle import erased, holds, marks, rehydrate
 from tiering.lifecycle.audit import anchor_head
 from tiering.lifecycle.definitions.check import require_definition
@@ -60,7 +60,7 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
     def attempt(job: Job) -> None:
         try:
             swept.extend(job())
-        except NotReconciled:
+        except (NotOwner, NotReconciled):
             raise
         except TieringError as exc:  # a missing file, or a table blocked by a reader or view, must not stop the rest
             problems.append(exc)

@@ -34,6 +34,7 @@ from tiering.recovery.rebuild import configuration, lake
 from tiering.recovery.rebuild.plan import Plan, Step, as_text
 from tiering.recovery.rebuild.survey import Machine, make_plan, require_empty
 from tiering.settings import ENV_FILE, Settings, load_recovery_settings, load_settings
+from tiering.stores.postgres.restored import mark_as_replacement
 
 log = logging.getLogger(__name__)
 
@@ -183,6 +184,7 @@ class _Run:
         report(step.name, f"restoring to {as_text(step.at)}")
         with restored.new_postgres(self.stack) as data:
             text = backups.restore(self._request(step, str(data)))
+            mark_as_replacement(data)
             report(step.name, "replaying the WAL")
             self._record(step, live.without_start_hint(text))
         report(step.name, f"restored {self.journal.details[step.name]}")

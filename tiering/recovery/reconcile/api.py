@@ -55,9 +55,11 @@ def reconcile(
     or `accept_loss` continues with what is left. On stores that agree, this only reads.
 
     Raises:
+        NotOwner: the database is a copy, or the stores are another installation's.
         TieringError: a store is unreachable, or another reconciliation is running. The brake stays on.
     """
     stores = replace(stores, is_reconciling=True)
+    _require_owner(stores, dry_run=dry_run)
     with stores.warm.exclusive("reconcile", "the stores", "Wait until the other reconciliation has finished."):
         found = marks.divergences(stores)
         if not found and not _is_installed(stores):
@@ -78,6 +80,14 @@ def reconcile(
         _settle(stores, actor, found, done)
     log.info("reconciled repairs=%d lost_rows=%d", len(repairs), done.lost_rows)
     return done
+
+
+def _require_owner(stores: Stores, *, dry_run: bool) -> None:
+    """Refuse a copy or a stranger, also in a dry run: what it would list are another database's objects."""
+    if not dry_run:
+        stores.ownership.require("reconcile", marks.EVERY_STORE)
+    elif refusal := stores.ownership.survey(marks.EVERY_STORE).refusal:
+        raise refusal.error("reconcile")
 
 
 def _is_installed(stores: Stores) -> bool:

@@ -49,6 +49,9 @@ def describe(run: Run, one: LakeObject) -> LakeObject | None:
     except (errors.CorruptCopy, errors.NotFound) as exc:
         log.warning("unreadable location=%s cause=%s", one.location, exc.cause)
         return None
+    if about and about.installation_id not in ("", run.stores.ownership.installation_id()):
+        cause = f"it was written by installation {about.installation_id}, which is not this one"
+        raise errors.NotOwner("take back", one.location, cause, "Check TIERING_LAKE_BUCKET, or move that object away.")
     if about is None or (about.unit.dataset, about.unit.begin) != (one.unit.dataset, one.unit.begin):
         return replace(one, row_count=row_count)
     return replace(one, unit=about.unit, move_id=about.move_id, row_count=row_count, columns=about.columns)

@@ -27,7 +27,7 @@ from pyiceberg.table.metadata import TableMetadata, TableMetadataV2
 from pyiceberg.table.snapshots import Operation
 from pyiceberg.table.update import TableRequirement, TableUpdate
 from pyiceberg.table.update.snapshot import _MergeAppendFiles, _OverwriteFiles
-from pyiceberg.typedef import Identifier
+from pyiceberg.typedef import EMPTY_DICT, Identifier, Properties
 from pyiceberg.utils.datetime import datetime_to_millis
 from sqlalchemy import select
 from sqlalchemy.engine import URL, make_url
@@ -36,6 +36,7 @@ from sqlalchemy.orm import Session
 
 from tiering.errors import AlreadyExists, NotFound
 from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.ports import BeforeWrite
 from tiering.stores.postgres.sessions import track
 
 CATALOG = "tiering"
@@ -70,6 +71,7 @@ def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
             "s3.region": objects.region,
         },
     )
+    catalog.guard = objects.guard
     listen(catalog.engine, "checkout", lambda connection, *_: track(connection, database_url))
     return catalog
 
@@ -98,6 +100,12 @@ class StagingCatalog(SqlCatalog):
         self._metadata: LRUCache[str, TableMetadata] = LRUCache(16)
         self._data_files: LRUCache[str, tuple[DataFile, ...]] = LRUCache(_ENTRIES_KEPT, lambda files: 1 + len(files))
         self._lock = threading.Lock()
+        self.guard: BeforeWrite | None = None
+
+    def _load_file_io(self, properties: Properties = EMPTY_DICT, location: str | None = None) -> FileIO:  # noqa: ARG002
+        files = ObjectFiles({**self.properties, **properties})
+        files.guard = self.guard
+        return files
 
     def commit_table(
         self, table: Table, requirements: tuple[TableRequirement, ...], updates: tuple[TableUpdate, ...]
@@ -252,11 +260,13 @@ class Overwrite(_OverwriteFiles):
 class ObjectFiles(FileIO):
     """pyiceberg's FileIO on S3Objects, sharing its error mapping, connection pool and write-once semantics."""
 
+    guard: BeforeWrite | None = None
+
     def _objects(self, location: str) -> S3Objects:
         bucket = location.removeprefix("s3://").split("/", 1)[0]
         properties = self.properties
         keys = SecretStr(properties["s3.access-key-id"]), SecretStr(properties["s3.secret-access-key"])
-        return S3Objects(properties["s3.endpoint"], bucket, *keys, properties["s3.region"])
+        return S3Objects(properties["s3.endpoint"], bucket, *keys, properties["s3.region"], guard=self.guard)
 
     def new_input(self, location: str) -> InputFile:
         """Return an object to read."""

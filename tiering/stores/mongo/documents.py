@@ -28,6 +28,7 @@ from tiering.model.document_time import Filter, TimeField
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.mongo.client import LazyClient, mean_document_bytes
 from tiering.stores.mongo.errors import bad_url, is_known_id, mapped
+from tiering.stores.ports import BeforeWrite
 
 if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
@@ -55,6 +56,7 @@ class Documents:
     def __init__(self, url: SecretStr, name: str) -> None:
         self.name = name
         self.url = url
+        self.guard: BeforeWrite | None = None
         self._mean_bytes: dict[str, int] = {}
         self._client = LazyClient(
             url,
@@ -86,6 +88,12 @@ class Documents:
 
     def _collection(self, collection: str) -> Collection[dict[str, Any]]:
         return self.database[collection]
+
+    def writable(self, collection: str, *, is_deletion: bool = False) -> Collection[dict[str, Any]]:
+        """Return the driver's collection for a change, if the guard allows one."""
+        if self.guard:
+            self.guard(is_deletion)
+        return self._collection(collection)
 
     @contextmanager
     def using(self, collection: str, operation: str, seconds: float | None) -> Iterator[Collection[dict[str, Any]]]:
@@ -140,7 +148,7 @@ class Documents:
         wanted = {f"tiering_{time}": (time, "_id")}
         wanted |= {f"tiering_{field}_{time}": (field, time) for field in lookup_fields}
         with mapped("prepare", collection):
-            target = self._collection(collection)
+            target = self.writable(collection)
             existing = [list(index["key"].items()) for index in target.list_indexes()]
             for name, fields in wanted.items():
                 if (keys := [(field, ASCENDING) for field in fields]) not in existing:
@@ -161,7 +169,7 @@ class Documents:
         for index in (one for one in indexes if one["name"] not in present and list(one["key"]) != ["_id"]):
             plain = {name: value for name, value in index.items() if name not in _NOT_COPIED}
             with mapped("prepare", collection):
-                self.database.command(
+                self.writable(collection).database.command(
                     {"createIndexes": collection, "indexes": [plain]}, allowable_errors=_INDEX_CONFLICTS
                 )
 
@@ -169,7 +177,7 @@ class Documents:
         """Index the documents whose time is an array, the only undated ones that the time index cannot tell apart."""
         time, name = time_field.name, f"tiering_{time_field.name}_arrays"
         with mapped("prepare", collection):
-            target = self._collection(collection)
+            target = self.writable(collection)
             if name not in target.index_information():
                 target.create_index(time, name=name, partialFilterExpression={time: {"$type": "array"}})
 
@@ -308,7 +316,7 @@ class Documents:
         """
         inserted = 0
         with mapped("insert", collection):
-            target = self._collection(collection)
+            target = self.writable(collection)
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
                 try:
                     target.insert_many([RawBSONDocument(d) for d in part.documents()], ordered=False)
@@ -327,7 +335,7 @@ class Documents:
         from tiering.stores.mongo.remove import Replacement, with_id
 
         with mapped("write", collection):
-            target = self._collection(collection)
+            target = self.writable(collection)
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
                 pairs = zip(map(with_id, ids(part)), map(Replacement, part.documents()), strict=True)
                 target.bulk_write([ReplaceOne(key, body, upsert=True) for key, body in pairs], ordered=False)
@@ -337,7 +345,7 @@ class Documents:
 
         Replacing takes four times as long as inserting, so it is used only after an `_id` turned out to exist.
         """
-        source, match = self._collection(collection), {"$match": time_field.filter(begin, end)}
+        source, match = self.writable(collection), {"$match": time_field.filter(begin, end)}
         with mapped("copy", collection):
             try:
                 source.aggregate([match, {"$merge": {"into": into, "whenMatched": "fail"}}])
@@ -356,13 +364,15 @@ class Documents:
         from tiering.stores.mongo.remove import Removal
 
         with mapped("remove", collection):
-            removal = Removal(self._client.get(), self._collection(collection), time_field.name if time_field else None)
+            removal = Removal(
+                self._client.get(), self.writable(collection, is_deletion=True), time_field.name if time_field else None
+            )
             return removal.in_transactions(batch) if self.has_transactions else removal.by_filter(batch)
 
     def remove_range(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> int:
         """Delete every document of `[begin, end)`; return how many. Used for leftovers and by the sweep."""
         with mapped("remove", collection):
-            result = self._collection(collection).delete_many(time_field.filter(begin, end))
+            result = self.writable(collection, is_deletion=True).delete_many(time_field.filter(begin, end))
             return result.deleted_count
 
     def size_bytes(self, collection: str, count: int | None = None) -> int:
@@ -376,12 +386,12 @@ class Documents:
     def rename(self, old: str, new: str) -> None:
         """Rename a collection; NotFound if it does not exist, AlreadyExists if the new name is taken."""
         with mapped("rename", old):
-            self._collection(old).rename(new)
+            self.writable(old, is_deletion=True).rename(new)
 
     def drop(self, collection: str) -> None:
         """Drop a collection and its indexes, if it exists."""
         with mapped("drop", collection):
-            self._collection(collection).drop()
+            self.writable(collection, is_deletion=True).drop()
 
 
 def _value_at(document: Any, time_field: TimeField) -> Any:

@@ -14,7 +14,7 @@ from pydantic import SecretStr
 
 from tiering.errors import AccessDenied, AlreadyExists, NotFound, TieringError
 from tiering.stores.objects.errors import mapped
-from tiering.stores.ports import ObjectStat
+from tiering.stores.ports import BeforeWrite, ObjectStat
 
 TIMEOUT_SECONDS = 30
 
@@ -35,6 +35,19 @@ class Keys:
     token: str | None
 
 
+@dataclass(frozen=True, slots=True)
+class _GuardedClient:
+    """A botocore client that runs a guard before every operation that is not known to only read."""
+
+    client: object
+    guard: BeforeWrite
+
+    def __getattr__(self, name: str) -> object:
+        if not name.startswith(("get_", "head_", "list_", "restore_object", "meta", "exceptions")):
+            self.guard(name.startswith(("delete_", "abort_")))
+        return getattr(self.client, name)
+
+
 @dataclass(frozen=True)
 class S3Bucket:
     """The address and credentials of a bucket. Cheap to create: the client is shared within the process.
@@ -42,6 +55,7 @@ class S3Bucket:
     Attributes:
         timeout_seconds: read timeout. Requests get three attempts, or one if this is below the default.
         owner: an AWS account. S3 then refuses every request unless that account owns the bucket.
+        guard: runs before every request that changes the bucket.
     """
 
     endpoint_url: str
@@ -51,6 +65,7 @@ class S3Bucket:
     region: str = "us-east-1"
     timeout_seconds: int = TIMEOUT_SECONDS
     owner: str = field(default="", kw_only=True)
+    guard: BeforeWrite | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     @property
     def _client(self) -> Any:
@@ -59,7 +74,8 @@ class S3Bucket:
         where = self.endpoint_url, self.access_key, self.secret_key, self.region
         attempts = 3 if self.timeout_seconds >= TIMEOUT_SECONDS else 1
         with _client_lock:
-            return make_client(*where, self.timeout_seconds, attempts, self.owner)
+            client = make_client(*where, self.timeout_seconds, attempts, self.owner)
+        return _GuardedClient(client, self.guard) if self.guard else client
 
     def credentials(self) -> Keys:
         """Return the current credentials, for engines that connect to the store themselves."""

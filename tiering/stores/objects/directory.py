@@ -14,7 +14,7 @@ import shutil
 import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, BinaryIO
@@ -22,7 +22,7 @@ from typing import IO, BinaryIO
 from typing_extensions import override
 
 from tiering import errors
-from tiering.stores.ports import ObjectStat, ObjectStore, ObjectVersion
+from tiering.stores.ports import BeforeWrite, ObjectStat, ObjectStore, ObjectVersion
 
 MARKER = ".tiering-backups"
 INCOMING = ".tiering-incoming"
@@ -42,6 +42,7 @@ class BackupDirectory(ObjectStore):
     """
 
     root: Path
+    guard: BeforeWrite | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def initialize(self) -> None:
         """Write the marker, and create the directory if its parent exists. Idempotent."""
@@ -80,6 +81,7 @@ class BackupDirectory(ObjectStore):
         if locked_until:
             hint = "Use a bucket with Object Lock."
             raise errors.PermanentError("lock", str(target), "a directory cannot lock a file", hint)
+        self._before_write(is_deletion=False)
         with self._mapped("put", key):
             self._make_folder(incoming.parent)
             try:
@@ -120,6 +122,7 @@ class BackupDirectory(ObjectStore):
         """Folders that become empty are removed too."""
         for key in keys:
             path = self._path(key)
+            self._before_write(is_deletion=True)
             with suppress(errors.NotFound), self._mapped("delete", key):
                 path.unlink()
             with suppress(OSError):  # not empty
@@ -147,6 +150,7 @@ class BackupDirectory(ObjectStore):
 
     @override
     def drop_unfinished(self, older_than: datetime, *, prefix: str = "") -> int:
+        self._before_write(is_deletion=True)
         count = 0
         with self._mapped("drop unfinished", INCOMING):
             for path in (self.root / INCOMING).glob("*"):
@@ -155,6 +159,10 @@ class BackupDirectory(ObjectStore):
                         path.unlink()
                         count += 1
         return count
+
+    def _before_write(self, *, is_deletion: bool) -> None:
+        if self.guard:
+            self.guard(is_deletion)
 
     def _path(self, key: str) -> Path:
         parts = key.split("/")

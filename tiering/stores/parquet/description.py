@@ -27,13 +27,15 @@ class Description:
     unit: Unit
     move_id: int
     columns: tuple[tuple[int, str, str], ...]
+    installation_id: str = ""
+    """Empty in files from before installations had one."""
 
     @property
     def footer(self) -> Mapping[str, str]:
         """The key-value metadata to store in the file."""
         unit = self.unit
         bounds = {"begin": unit.begin.isoformat(), "end": unit.end.isoformat()}
-        origin = {"generation": unit.generation, "move_id": self.move_id}
+        origin = {"generation": unit.generation, "move_id": self.move_id, "installation_id": self.installation_id}
         return {KEY: json.dumps({"dataset": unit.dataset, **bounds, **origin, "columns": self.columns})}
 
 
@@ -53,6 +55,6 @@ def read_footer(file: IO[bytes]) -> tuple[Description | None, int]:
         bounds = datetime.fromisoformat(fields["begin"]), datetime.fromisoformat(fields["end"])
         unit = Unit(str(fields["dataset"]), *bounds, int(fields["generation"]))
         columns = tuple((int(number), str(name), str(pg_type)) for number, name, pg_type in fields["columns"])
-        return Description(unit, int(fields["move_id"]), columns), row_count
+        return Description(unit, int(fields["move_id"]), columns, str(fields.get("installation_id", ""))), row_count
     except (pa.ArrowException, OSError, ValueError, TypeError, KeyError) as exc:
         raise CorruptCopy("read the description of", "a lake file", str(exc)) from exc

@@ -7,10 +7,17 @@ file when recovery ends, so no later start and no standby sees them. Only a side
 from __future__ import annotations
 
 import os
+import secrets
 from pathlib import Path
 
 SIDE_COPY = "tiering.side_copy"
 """A custom setting that is `on` in a side copy: a server that was restored to run beside the primary."""
+
+RECOVERY_ID = "tiering.recovery_id"
+"""A custom setting with a random value for each recovery that replaces the primary (stores/owner/plan.py)."""
+
+STACK_FOLDER = "tiering.stack_folder"
+"""A custom setting on an embedded server's command line: the inode of its stack. A new port keeps it, a copy not."""
 
 ISOLATION = {
     SIDE_COPY: "on",
@@ -61,6 +68,13 @@ def configure_recovery(directory: Path, stop: str, timeline: int, *, is_side_cop
     _write(file, [*lines, _INCLUDE])
     (directory / _SIGNAL).write_text(_RECOVERY.format(stop=stop, timeline=timeline))
     (directory / "standby.signal").unlink(missing_ok=True)
+
+
+def mark_as_replacement(directory: Path) -> None:
+    """Let the server of a restored data directory take over the stores of the one that it was restored from."""
+    file = directory / "postgresql.auto.conf"
+    lines = [line for line in _read(file) if _setting(line)[0] != RECOVERY_ID]
+    _write(file, [f"{RECOVERY_ID} = '{secrets.token_hex(8)}'", *lines])
 
 
 def remove_restore_settings(directory: Path) -> None:

@@ -134,7 +134,7 @@ class MongoBeats:
         documents = [{"_id": f"{beat.chain}:{beat.seq:012d}", **_fields(beat), "at": beat.at} for beat in beats]
         with mapped("append heartbeat", self.name):
             try:
-                self.database._collection(COLLECTION).insert_many(documents, ordered=False)
+                self.database.writable(COLLECTION).insert_many(documents, ordered=False)
             except BulkWriteError as exc:
                 if not all(is_known_id(failed) for failed in (exc.details or {}).get("writeErrors", [{}])):
                     raise
@@ -150,7 +150,7 @@ class MongoBeats:
     def forget(self, before: datetime) -> None:
         """Delete the heartbeats older than a time."""
         with mapped("forget heartbeats", self.name):
-            self.database._collection(COLLECTION).delete_many({"at": {"$lt": before}})
+            self.database.writable(COLLECTION, is_deletion=True).delete_many({"at": {"$lt": before}})
 
 
 class RedisBeats:

@@ -1,0 +1,80 @@
+"""The checks of `tiering doctor` on who owns the stores, and on rows whose only copy is in the embedded stack.
+
+`make clean` runs this module before it deletes the stack.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.backup.api import backed_up_stores
+from tiering.backup.location import shared_disk
+from tiering.context import load_policies
+from tiering.embedded.stack import PORT_NAMES
+from tiering.embedded.state import State
+from tiering.model import Form, Tier
+from tiering.model.backup import StoreName
+from tiering.model.text import plural
+from tiering.monitor.plan.doctor import Remark, Verdict
+from tiering.settings import Settings, load_settings
+from tiering.stores.opening import Stores, open_stores
+from tiering.stores.owner.plan import GUIDE, RefusalKind
+
+_KEEP_THEM = f"Do not delete that folder. Bring the rows back with `tiering untier`, or move the lake ({GUIDE})."
+
+
+def check_owner(stores: Stores) -> Iterator[Remark]:
+    """Say whether the database may write to the configured stores."""
+    survey = stores.ownership.survey(stores.ownership.holders)
+    if refusal := survey.refusal:
+        is_expected = refusal.kind is RefusalKind.STANDBY
+        yield Remark("ledger", "owner", Verdict.OK if is_expected else Verdict.PROBLEM, refusal.cause, refusal.hint)
+    elif survey.claim:
+        yield Remark("ledger", "owner", Verdict.OK, f"installation {survey.claim.installation_id} owns its stores")
+
+
+def check_only_copy(settings: Settings, stores: Stores, stack_dir: Path) -> Iterator[Remark]:
+    """Report the rows of external tables and collections that are in the embedded lake, and in no backup elsewhere."""
+    state = State(stack_dir)
+
+    def is_embedded(url: SecretStr | None, service: str) -> bool:
+        port = state.known_port(PORT_NAMES.get(service, service))
+        return bool(url and port and f"127.0.0.1:{port}/" in f"{url.get_secret_value()}/")
+
+    if not is_embedded(SecretStr(settings.s3_url), "s3"):
+        return
+    if StoreName.LAKE in backed_up_stores(settings) and settings.backup_key and not shared_disk(settings, stack_dir):
+        return
+    is_external = {
+        Form.TABLE: not is_embedded(settings.hot_pg_url, "postgres"),
+        Form.DOCUMENTS: not is_embedded(settings.hot_mongo_url, "mongo"),
+    }
+    for dataset in stores.policies.datasets:
+        with suppress(errors.NotFound):  # nothing is installed
+            units = stores.ledger.units(dataset.name, fingerprints=False) if is_external.get(dataset.form) else ()
+            if row_count := sum(unit.row_count for unit in units if unit.tier is Tier.COLD):
+                text = f"the only copy of {plural(row_count, 'cold row')} of {dataset.name} is in {stack_dir.resolve()}"
+                yield Remark(dataset.name, "only copy", Verdict.LIMIT, text, _KEEP_THEM)
+
+
+def find_reasons_to_keep(stack_dir: Path) -> list[str]:
+    """Say why a stack's folder must not be deleted. If the ledger cannot be read, an external one is reason enough."""
+    try:
+        settings = load_settings()
+        with open_stores(settings, load_policies(settings.policies), migrates=False) as stores:
+            return [remark.text for remark in check_only_copy(settings, stores, stack_dir)]
+    except errors.TieringError as exc:
+        if (stack_dir / "s3").exists() and not (stack_dir / "postgres").exists():
+            return [f"{stack_dir} has the lake of an external database, whose ledger cannot be read: {exc.cause}"]
+        return []
+
+
+if __name__ == "__main__":
+    if reasons := find_reasons_to_keep(Path(".stack")):
+        sys.exit(f"Nothing was deleted: {'; '.join(reasons)}. {_KEEP_THEM} FORCE=1 deletes it anyway.")

@@ -1,0 +1,24 @@
+"""Open the hot and the warm MongoDB from `Settings`. Importing this module does not import their driver."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+from pydantic import SecretStr
+
+from tiering.settings import Settings
+
+if TYPE_CHECKING:
+    from tiering.stores.mongo.documents import Documents
+
+
+def open_documents(settings: Settings, until_end: ExitStack) -> tuple[Documents, Documents]:
+    """Return the hot and the warm database, which are closed with `until_end`."""
+    from tiering.stores.mongo.documents import Documents
+
+    url = settings.hot_mongo_url or SecretStr("")
+    both = Documents(url, "hot MongoDB"), Documents(settings.warm_mongo_url or url, "warm MongoDB")
+    for documents in both:
+        until_end.callback(documents.close)
+    return both

@@ -1,0 +1,256 @@
+"""The check that precedes every write to a bucket or to MongoDB: this database must be their owner.
+
+The adapters call it themselves, through the `WriteGuard` that they were opened with, so no caller can forget it. The
+check also makes an installation's first claim, and writes it to the stores that lack it.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import secrets
+import threading
+import time
+import uuid
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import cache
+from pathlib import Path
+
+from psycopg2.extensions import parse_dsn
+
+from tiering import errors
+from tiering.settings import RecoverySettings, Settings, load_settings
+from tiering.stores.mongo.opening import open_documents
+from tiering.stores.objects.backups import backup_objects, is_same_location
+from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.owner import ledger, plan
+from tiering.stores.owner.holders import BucketClaims, ClaimHolder, open_holders
+from tiering.stores.owner.plan import LAKE, LedgerFacts, OwnerClaim, OwnerRefusal, StoreFacts
+from tiering.stores.postgres.connection import Postgres
+
+log = logging.getLogger(__name__)
+
+WRITE_SECONDS, DELETE_SECONDS = 10.0, 1.0
+"""How long one check serves further writes and deletions. A take-over stops a running process within this time."""
+
+_ATTEMPTS = 5
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerSurvey:
+    """What the database and the reachable stores say.
+
+    Attributes:
+        claim: this database's claim, which a copy has too.
+        recovered_from: the claim that it may replace without asking, because our own recovery has restored it.
+    """
+
+    ledger: LedgerFacts
+    stores: tuple[StoreFacts, ...]
+    claim: OwnerClaim | None
+    refusal: OwnerRefusal | None
+    recovered_from: OwnerClaim | None = None
+
+
+class Ownership:
+    """The claims of an installation's ledger and stores. Thread-safe; creating one makes no network call."""
+
+    def __init__(self, warm: Postgres, hot: Postgres, holders: Mapping[str, ClaimHolder]) -> None:
+        self.warm, self._hot, self.holders = warm, hot, holders
+        self.accepts_new_lake = False
+        """An empty lake in a new place is about to be restored, so it is no sign of a wrong folder or setting."""
+        self._installation_id = ""
+
+    def survey(self, names: Collection[str], needs: Collection[str] = ()) -> OwnerSurvey:
+        """Compare the database with the named stores. Read-only. Only a store in `needs` must be reachable."""
+        facts = ledger.read_facts(self.warm, self._hot)
+        is_recovered = facts.claim and facts.database.recovery_id not in ("", facts.claim.database.recovery_id)
+        stores = tuple(self._read(self.holders if facts.claim is None or is_recovered else names, needs))
+        if facts.claim is None:  # it must not get a new ID if it had one before a restore
+            related = [store.name for store in stores if store.claim and store.claim.names_lineage_of(facts.database)]
+            names = {*names, *related, LAKE}
+        claim = plan.find_own_claim(facts, stores)
+        if claim and not self.accepts_new_lake and any(store.is_new_lake_of(claim) for store in stores):
+            facts = replace(facts, needs_lake=ledger.has_cold_units(self.warm))
+        named = [store for store in stores if store.name in names]
+        refusal = plan.find_refusal(facts, claim, named)
+        needs_take_over = refusal or (is_recovered and plan.find_refusal(facts, claim, stores))
+        source = plan.find_recovered_claim(facts, stores) if needs_take_over else None
+        if source and not _is_alive(source, facts):
+            strangers = [store for store in named if plan.is_of_stranger(store, source.installation_id)]
+            refusal = plan.find_refusal(facts, replace(source, database=facts.database), strangers)
+            return OwnerSurvey(facts, stores, claim, refusal, source)
+        return OwnerSurvey(facts, stores, claim, refusal)
+
+    def require(self, operation: str, names: Collection[str] = (), needs: Collection[str] = ()) -> OwnerSurvey:
+        """Refuse an operation unless this database owns the named stores, and claim those that have no owner yet.
+
+        Raises:
+            NotOwner: the database is a copy, has been replaced, or a store belongs to another installation.
+            TieringError: the database, or a store in `needs`, cannot be read or written.
+        """
+        for _ in range(_ATTEMPTS):
+            survey = self.survey(names, needs)
+            if survey.refusal:
+                raise survey.refusal.error(operation)
+            if survey.recovered_from:
+                self.replace_claim(survey, survey.recovered_from.installation_id, "a recovery")
+            elif self._record(survey, names, needs):
+                return survey
+        raise errors.CommitConflict(operation, "the stores", "their owner keeps changing", "Run it again.")
+
+    def installation_id(self) -> str:
+        """Return the installation's ID; empty while the ledger has none."""
+        if not self._installation_id and (claim := ledger.read_facts(self.warm, self._hot).claim):
+            self._installation_id = claim.installation_id
+        return self._installation_id
+
+    def guard(self, name: str) -> WriteGuard:
+        """Return the guard for a store's adapter."""
+        is_one_mongo = name == plan.WARM_MONGO and name not in self.holders
+        checked = plan.HOT_MONGO if is_one_mongo else name
+        return WriteGuard(lambda: self.require(f"write to the {name}", [checked], [checked]))
+
+    def replace_claim(self, survey: OwnerSurvey, installation_id: str, actor: str, *, is_ended: bool = False) -> bool:
+        """Write a claim of a new epoch, which fences every other database. Return False if another process was first.
+
+        The first store decides a race. If this is killed after that, or a store is unreachable, `require` finishes it.
+        """
+        claims = [claim for claim in (survey.ledger.claim, *(store.claim for store in survey.stores)) if claim]
+        epoch = 1 + max((claim.epoch for claim in claims), default=0)
+        claim = replace(self._new_claim(survey.ledger, installation_id, epoch, actor), is_ended=is_ended)
+        # A store without a claim may be an empty server that awaits its restore.
+        claimed = [store for store in survey.stores if store.claim or store.name == LAKE]
+        ours = [store for store in claimed if not plan.is_of_stranger(store, installation_id)]
+        if ours and not self._write(ours[0], claim, ()):
+            return False
+        if survey.ledger.may_record and not ledger.record_claim(self.warm, claim, survey.ledger.claim):
+            return False
+        self._installation_id = installation_id
+        return all([self._write(store, claim, ()) for store in ours[1:]])  # noqa: C419  # tries every store
+
+    def _read(self, names: Collection[str], needs: Collection[str]) -> Iterator[StoreFacts]:
+        for name, holder in self.holders.items():
+            try:
+                if name in names:
+                    yield holder.read(is_needed=name in needs)
+            except errors.TieringError as exc:
+                if name in needs:
+                    raise
+                log.info("owner not checked store=%s cause=%s", name, exc.cause)
+
+    def _record(self, survey: OwnerSurvey, names: Collection[str], needs: Collection[str]) -> bool:
+        """Bring the ledger, the lake and the named stores up to date. Return False if another process changed one."""
+        facts, claim = survey.ledger, survey.claim
+        if claim is None:
+            if not facts.may_record or all(store.name != LAKE for store in survey.stores):
+                return True  # the lake may have the ID that this ledger had before it was restored
+            claim = self._new_claim(facts, str(uuid.uuid4()), 1, "the installation")
+        named = [store for store in survey.stores if store.name in (LAKE, *names)]
+        owned = [store for store in named if plan.find_refusal(facts, claim, [store]) is None]
+        claim = claim.refreshed(facts.database, {str(store): str(Path.cwd()) for store in owned if store.exists})
+        if claim != facts.claim and facts.may_record and not ledger.record_claim(self.warm, claim, facts.claim):
+            return False
+        self._installation_id = claim.installation_id
+        outdated = [store for store in owned if store.claim is None or store.claim.token != claim.token]
+        return claim.is_ended or all(self._write(store, claim, needs) for store in outdated)
+
+    def _write(self, store: StoreFacts, claim: OwnerClaim, needs: Collection[str]) -> bool:
+        try:
+            return self.holders[store.name].write(claim, store)
+        except errors.TieringError as exc:
+            if store.name in needs and not isinstance(exc, errors.NotFound):  # a bucket that is yet to be created
+                raise
+            log.info("owner not recorded store=%s cause=%s", store.name, exc.cause)
+            return True
+
+    def _new_claim(self, facts: LedgerFacts, installation_id: str, epoch: int, actor: str) -> OwnerClaim:
+        locations = {plan.label_of(name, holder.location): str(Path.cwd()) for name, holder in self.holders.items()}
+        now = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S}Z"
+        return OwnerClaim(installation_id, epoch, secrets.token_hex(16), facts.database, locations, actor, now)
+
+
+def _is_alive(claim: OwnerClaim, facts: LedgerFacts) -> bool:
+    """Return whether a server answers where a claim's database was, unless this database has taken its place."""
+    addresses = claim.database.addresses
+    return set(addresses).isdisjoint(facts.database.addresses) and any(map(ledger.is_listening, addresses))
+
+
+class WriteGuard:
+    """Runs a check before the writes to one store, unless it has just passed. Thread-safe."""
+
+    def __init__(self, check: Callable[[], object]) -> None:
+        self._check, self._passed_at, self._lock = check, -math.inf, threading.Lock()
+
+    def __call__(self, is_deletion: bool) -> None:
+        """Raise NotOwner unless the write may go ahead."""
+        with self._lock:
+            if time.monotonic() - self._passed_at > (DELETE_SECONDS if is_deletion else WRITE_SECONDS):
+                self._check()
+                self._passed_at = time.monotonic()
+
+
+@contextmanager
+def open_ownership(settings: Settings) -> Iterator[Ownership]:
+    """Open the ownership without the other stores. The ledger may have any version, and is not migrated."""
+    with ExitStack() as until_end:
+        warm = until_end.enter_context(closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")))
+        hot = until_end.enter_context(closing(Postgres(settings.hot_pg_url, "hot PostgreSQL")))
+        yield Ownership(warm, hot, open_holders(settings, cache(lambda: open_documents(settings, until_end))))
+
+
+def standalone_guard(settings: Settings, name: str, mirror: S3Objects | None = None) -> WriteGuard:
+    """Return the guard of a bucket for backups, restores and mirrors, which must go on while PostgreSQL is down.
+
+    It then passes if it has passed before, or the bucket's claim names the configured address, or there is no claim.
+    A `mirror` of the bucket must not belong to another installation.
+    """
+    has_passed = False
+
+    def check() -> None:
+        nonlocal has_passed
+        with open_ownership(settings) as ownership:
+            ownership.accepts_new_lake = mirror is None
+            try:
+                claim = ownership.require(f"write to the {name}", [name], [name]).claim
+            except errors.NotOwner:
+                has_passed = False
+                raise
+            except errors.TieringError:
+                claim = ownership.holders[name].read(is_needed=True).claim
+                if claim and not has_passed and not _is_configured(settings, claim.database):
+                    raise
+        if mirror and claim:
+            plan.require_mirror(BucketClaims(name, mirror).read(is_needed=True), claim.installation_id)
+        has_passed = True
+
+    return WriteGuard(check)
+
+
+def kit_guard(kit: RecoverySettings) -> WriteGuard:
+    """Return the guard of the backup location for drills and restores, which may have only the recovery kit.
+
+    It refuses only if there are also full settings for this location, and their database says that it is not the owner.
+    """
+
+    def check() -> None:
+        try:
+            settings = load_settings()
+            if is_same_location(backup_objects(settings), backup_objects(kit)):
+                with open_ownership(settings) as ownership:
+                    ownership.require(f"write to the {plan.VAULT}", [plan.VAULT])
+        except errors.NotOwner:
+            raise
+        except errors.TieringError as exc:
+            log.info("owner not checked store=%s cause=%s", plan.VAULT, exc.cause)
+
+    return WriteGuard(check)
+
+
+def _is_configured(settings: Settings, database: plan.DatabaseIdentity) -> bool:
+    parameters = parse_dsn(settings.warm_pg_url.get_secret_value())
+    address = ledger.address_of(parameters.get("host", ""), parameters.get("port", ""))
+    return address in database.addresses and parameters.get("dbname", database.name) == database.name

@@ -1,0 +1,113 @@
+"""The database's side of the ownership: its identity, and the ledger's copy of the claim."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from itertools import cycle
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.owner.plan import DatabaseIdentity, LedgerFacts, OwnerClaim
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_value
+from tiering.stores.postgres.restored import RECOVERY_ID, SIDE_COPY, STACK_FOLDER
+
+_LOOPBACK = ("", "localhost", "127.0.0.1", "::1")
+_PROBE_SECONDS = 2
+
+_TABLE = "(SELECT oid FROM pg_class WHERE relname = '{}' AND relnamespace = to_regnamespace('tiering'))"
+_MAY_READ = f"has_schema_privilege(to_regnamespace('tiering'), 'USAGE') AND has_table_privilege({_TABLE}, 'SELECT')"
+_FACTS = f"""
+    SELECT datname, oid, extract(epoch FROM pg_postmaster_start_time())::text, pg_is_in_recovery(),
+           current_setting('{SIDE_COPY}', true), current_setting('{RECOVERY_ID}', true),
+           current_setting('{STACK_FOLDER}', true), has_function_privilege('pg_control_system()', 'EXECUTE'),
+           {_MAY_READ.format("installation")}, current_setting('transaction_read_only') = 'off'
+               AND has_table_privilege({_TABLE.format("installation")}, 'UPDATE')
+    FROM pg_database WHERE datname = current_database()"""
+_SYSTEM_ID = "SELECT system_identifier::text FROM pg_control_system()"
+_CLAIM = "SELECT claim::text FROM tiering.installation"
+
+
+def read_facts(warm: Postgres, hot: Postgres) -> LedgerFacts:
+    """Read the identity of the ledger's database and its claim. Any role may, in any version of the ledger or none."""
+    with warm.transaction("identify", warm.name) as connection:
+        facts = _read_identity(connection)
+        if facts.claim:
+            return facts
+        is_used = any(_select(connection, table, "true", "LIMIT 1") for table in ("unit", "mark"))
+        sources = [str(source) for (source,) in _select(connection, "lake_column", "DISTINCT source")]
+    return replace(facts, is_used=is_used, was_copied=is_used and bool(sources) and not _is_source(hot, sources))
+
+
+def has_cold_units(warm: Postgres) -> bool:
+    """Return whether the ledger has units in the lake."""
+    with warm.transaction("identify", warm.name) as connection:
+        return bool(_select(connection, "unit", "true", "WHERE tier = 'cold' AND sha256 IS NOT NULL LIMIT 1"))
+
+
+def _read_identity(connection: Connection) -> LedgerFacts:
+    [row] = fetch(connection, _FACTS)
+    name, oid, started_at, is_standby, side_copy, recovery_id, folder, may_identify, may_read, may_write = row
+    parts = (_SYSTEM_ID if may_identify else "SELECT ''", _CLAIM if may_read else "SELECT ''")
+    [(system_id, stored)] = fetch(connection, "SELECT ({}), ({})".format(*parts))
+    parameters = connection.info.dsn_parameters
+    addresses = [address_of(parameters.get("host") or parameters.get("hostaddr", ""), parameters.get("port", ""))]
+    if folder:
+        addresses.append(f"folder {folder}")
+    database = DatabaseIdentity(
+        name, oid, system_id, tuple(addresses), started_at, side_copy == "on", recovery_id or ""
+    )
+    claim = OwnerClaim.from_json(stored, "the row of tiering.installation") if stored else None
+    return LedgerFacts(database, claim, bool(may_read and may_write), is_standby)
+
+
+def _select(connection: Connection, table: str, columns: str, clauses: str = "") -> list[tuple[object, ...]]:
+    """Read a table of the ledger; no rows if it does not exist, or the role may not."""
+    if not fetch_value(connection, f"SELECT {_MAY_READ.format(table)}"):
+        return []
+    return fetch(connection, f"SELECT {columns} FROM tiering.{table} {clauses}")
+
+
+def _is_source(hot: Postgres, sources: Iterable[str]) -> bool:
+    """Return whether a ledger from before claims recorded a hot table in this database, as `oid.table.system_id.…`."""
+    with hot.transaction("identify", hot.name) as connection:
+        database = _read_identity(connection).database
+    for source in sources:
+        oid, _, system_id = [*source.split("."), "", ""][:3]
+        if oid == str(database.oid) and (system_id == database.system_id or not (system_id and database.system_id)):
+            return True
+    return False
+
+
+def address_of(hosts: str, ports: str) -> str:
+    """Spell libpq's lists of hosts and ports in one way. All of them are one address: any host may be the primary."""
+    pairs = set()
+    for host, port in zip(hosts.lower().split(","), cycle(ports.split(",")), strict=False):
+        is_local = host in _LOOPBACK or host.startswith(("/", "@"))
+        pairs.add(f"{'localhost' if is_local else host}:{port or 5432}")
+    return ",".join(sorted(pairs))
+
+
+def is_listening(address: str) -> bool:
+    """Return whether a host of an address accepts a TCP connection. Nothing is sent."""
+    for pair in address.split(","):
+        host, _, port = pair.rpartition(":")
+        if port.isdecimal():
+            with suppress(OSError), socket.create_connection((host, int(port)), _PROBE_SECONDS):
+                return True
+    return False
+
+
+def record_claim(warm: Postgres, claim: OwnerClaim, previous: OwnerClaim | None) -> bool:
+    """Replace the ledger's claim, and return True, unless another process has replaced `previous` meanwhile."""
+    with warm.transaction("record", "the installation's owner", lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        # The synchronous standby may be the WAL archiver, which is waiting for this. The stores have the claim too.
+        execute(connection, "SET LOCAL synchronous_commit = local")
+        statement = """INSERT INTO tiering.installation AS old (installation_id, claim) VALUES (%s, %s)
+                       ON CONFLICT (is_only_row) DO UPDATE
+                       SET installation_id = excluded.installation_id, claim = excluded.claim
+                       WHERE old.claim ->> 'token' IN (%s, excluded.claim ->> 'token')"""
+        token = previous.token if previous else ""
+        return bool(execute(connection, statement, (claim.installation_id, claim.to_json(), token)))

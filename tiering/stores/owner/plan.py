@@ -1,0 +1,323 @@
+"""The claim that names an installation's database, and the rules that tell that database from its copies."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, fields, replace
+from enum import StrEnum
+from json import dumps, loads
+
+from tiering import errors
+
+PREFIX = "_owner/"
+"""Of the claims in a bucket. They are written once, and never deleted."""
+
+LAKE, FILES, VAULT = "lake", "files bucket", "backup location"
+HOT_MONGO, WARM_MONGO = "hot MongoDB", "warm MongoDB"
+"""The lake and MongoDB have the same names among the high-water marks."""
+
+SETTINGS = {
+    LAKE: "TIERING_LAKE_BUCKET",
+    FILES: "TIERING_FILES_BUCKET",
+    VAULT: "TIERING_BACKUP_BUCKET or TIERING_BACKUP_DIR",
+    HOT_MONGO: "TIERING_HOT_MONGO_URL",
+    WARM_MONGO: "TIERING_WARM_MONGO_URL",
+}
+
+GUIDE = "docs/guides/copies.md"
+_SHOW = "`tiering take-over` shows what that would change"
+_REMEMBERED_MAX = 32
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseIdentity:
+    """What tells a database from its copies.
+
+    Attributes:
+        system_id: the cluster's system identifier; empty if the role may not read it.
+        addresses: the hosts and ports of a URL that reaches it, and the folder of an embedded server.
+        started_at: when the server started, to the microsecond, which no copy shares.
+        recovery_id: `tiering recover` and `tiering rebuild` give each data directory that they restore a new one.
+    """
+
+    name: str
+    oid: int
+    system_id: str
+    addresses: tuple[str, ...]
+    started_at: str
+    is_side_copy: bool = False
+    recovery_id: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.name} at {self.addresses[0]}"
+
+    def has_lineage_of(self, other: DatabaseIdentity) -> bool:
+        """Return whether both are the same database of a cluster, or physical copies of it."""
+        is_same_cluster = self.system_id == other.system_id or not (self.system_id and other.system_id)
+        return is_same_cluster and (self.name, self.oid) == (other.name, other.oid)
+
+    def is_running_as(self, other: DatabaseIdentity) -> bool:
+        """Return whether both were seen on one running server, under one name. The address then does not matter."""
+        return self._is_of_cluster(other) and self.started_at == other.started_at
+
+    def continues(self, owner: DatabaseIdentity) -> bool:
+        """Return whether this is the owner, possibly after a restart, a promotion or a restore in its place."""
+        if self.is_side_copy and not owner.is_side_copy:
+            return False
+        is_in_place = self._is_of_cluster(owner) and not set(self.addresses).isdisjoint(owner.addresses)
+        return is_in_place or self.is_running_as(owner)
+
+    def _is_of_cluster(self, other: DatabaseIdentity) -> bool:
+        if self.system_id and other.system_id:
+            return (self.system_id, self.name) == (other.system_id, other.name)
+        return self.has_lineage_of(other)
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerClaim:
+    """Says that a database owns an installation's stores. The ledger has the same claim, and keeps its copy current.
+
+    Attributes:
+        epoch: rises with each take-over.
+        token: random; tells two take-overs of the same epoch apart.
+        locations: each store that the claim was made for, as `label_of` → the working directory at that time.
+        is_ended: the installation was uninstalled.
+    """
+
+    installation_id: str
+    epoch: int
+    token: str
+    database: DatabaseIdentity
+    locations: Mapping[str, str] = field(default_factory=dict)
+    claimed_by: str = ""
+    claimed_at: str = ""
+    is_ended: bool = False
+
+    def to_json(self) -> str:
+        """Return the claim as the stores hold it."""
+        return dumps(asdict(self) | {"locations": list(self.locations.items())})
+
+    @classmethod
+    def from_json(cls, text: str | bytes, subject: str) -> OwnerClaim:
+        """Parse a stored claim, without the keys of later versions; CorruptCopy if it is malformed."""
+        try:
+            stored = loads(text)
+            database = {key.name: stored["database"][key.name] for key in fields(DatabaseIdentity)}
+            identity = DatabaseIdentity(**database | {"addresses": tuple(database["addresses"])})
+            values = {key.name: stored[key.name] for key in fields(cls)}
+            parsed = {"epoch": int(values["epoch"]), "database": identity, "locations": dict(values["locations"])}
+            return cls(**values | parsed)
+        except (ValueError, TypeError, KeyError, RecursionError) as exc:
+            hint = "Remove it, and the database that owns the other stores writes it again."
+            raise errors.CorruptCopy("read", subject, "it is not a valid claim of an owner", hint) from exc
+
+    def names_lineage_of(self, database: DatabaseIdentity) -> bool:
+        """Return whether it names this database, or one that this is a physical copy of."""
+        return database.has_lineage_of(self.database)
+
+    def refreshed(self, database: DatabaseIdentity, locations: Mapping[str, str]) -> OwnerClaim:
+        """Return the claim with what its owner looks like now, and with the addresses that were not known yet."""
+        known = self.database
+        addresses = tuple(dict.fromkeys((*known.addresses, *database.addresses)))[-_REMEMBERED_MAX:]
+        identity = replace(database, addresses=addresses, system_id=database.system_id or known.system_id)
+        added = [(location, directory) for location, directory in locations.items() if location not in self.locations]
+        return replace(self, database=identity, locations={**self.locations, **dict(added)})
+
+
+@dataclass(frozen=True, slots=True)
+class LedgerFacts:
+    """What the configured database says about itself.
+
+    Attributes:
+        may_record: it has the table for the claim, and this session may write to it.
+        is_used: it has units or high-water marks. Like the next, this is only read while it has no claim.
+        was_copied: it recorded its hot tables in another database or cluster than the one that has them now.
+        needs_lake: it has cold units. Only read while the lake is new and empty.
+    """
+
+    database: DatabaseIdentity
+    claim: OwnerClaim | None
+    may_record: bool
+    is_standby: bool
+    is_used: bool = True
+    was_copied: bool = False
+    needs_lake: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class StoreFacts:
+    """What a store says about its owner.
+
+    Attributes:
+        number: that of its newest claim, in its own sequence; 0 if it has none.
+        has_history: some installation has written to it. Only read while it has no claim in force.
+    """
+
+    name: str
+    location: str
+    claim: OwnerClaim | None = None
+    number: int = 0
+    has_history: bool = False
+    exists: bool = True
+
+    def __str__(self) -> str:
+        return label_of(self.name, self.location)
+
+    def is_new_lake_of(self, claim: OwnerClaim) -> bool:
+        """Return whether this is an empty lake that the claim's installation has never used."""
+        is_empty = self.exists and self.claim is None and not self.has_history
+        return self.name == LAKE and is_empty and str(self) not in claim.locations
+
+
+def label_of(name: str, location: str) -> str:
+    """Name a store with its address."""
+    return f"the {name} {location}"
+
+
+class RefusalKind(StrEnum):
+    """Why a database may not write."""
+
+    COPY = "copy"
+    STANDBY = "standby"
+    REPLACED = "replaced"
+    STRANGER = "stranger"
+    ENDED = "ended"
+    WRONG_LAKE = "wrong lake"
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerRefusal:
+    """Why a database may not write, and what to do. No hint has a command that changes anything."""
+
+    kind: RefusalKind
+    cause: str
+    hint: str
+
+    def error(self, operation: str) -> errors.NotOwner:
+        """Build the error for an operation."""
+        return errors.NotOwner(operation, "refused", self.cause, self.hint)
+
+
+def find_own_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> OwnerClaim | None:
+    """Return the ledger's claim, or a newer one that this database has made but not recorded."""
+    own, database = ledger.claim, ledger.database
+    for claim in sorted((store.claim for store in stores if store.claim), key=lambda claim: claim.epoch):
+        if ledger.claim:  # a take-over was interrupted
+            is_newer = claim.installation_id == ledger.claim.installation_id and claim.epoch > ledger.claim.epoch
+            is_own = is_newer and not claim.is_ended and database.is_running_as(claim.database)
+        else:  # a restore from before the claim, but not a new database under the old name
+            is_restored = ledger.is_used or claim.names_lineage_of(database)
+            is_own = not claim.is_ended and is_restored and database.continues(claim.database)
+        if is_own:
+            own = claim
+    return own
+
+
+def find_refusal(ledger: LedgerFacts, own: OwnerClaim | None, stores: Sequence[StoreFacts]) -> OwnerRefusal | None:
+    """Return why the database may not write to these stores; None if it may. `own` is from `find_own_claim`."""
+    if own and not ledger.database.continues(own.database):
+        return _refuse_copy(ledger, own.database)
+    for store in stores:
+        if refusal := _refuse_store(ledger, own, store):
+            return refusal
+    if own is None and (ledger.was_copied or (ledger.is_used and ledger.database.is_side_copy)):
+        return _refuse_copy(ledger, None)
+    return None
+
+
+def find_recovered_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> OwnerClaim | None:
+    """Return the newest claim of the database that our own recovery has restored this one from, if it did.
+
+    A recovery counts once: the ledger then records its ID, so a later snapshot of that server is a copy.
+    """
+    database = ledger.database
+    claims = [claim for claim in (ledger.claim, *(store.claim for store in stores)) if claim]
+    source = ledger.claim or next((claim for claim in claims if claim.names_lineage_of(database)), None)
+    if source is None or database.is_side_copy or ledger.is_standby or not source.names_lineage_of(database):
+        return None
+    history = [claim for claim in claims if claim.installation_id == source.installation_id]
+    if database.recovery_id in ("", *(claim.database.recovery_id for claim in history)):
+        return None
+    return max(history, key=lambda claim: claim.epoch)
+
+
+def is_of_stranger(store: StoreFacts, installation_id: str) -> bool:
+    """Return whether another installation, which has not ended, owns a store."""
+    return store.claim is not None and not store.claim.is_ended and store.claim.installation_id != installation_id
+
+
+def require_mirror(mirror: StoreFacts, installation_id: str) -> None:
+    """Raise NotOwner if a bucket of another region belongs to another installation."""
+    if is_of_stranger(mirror, installation_id):
+        hint = "Correct the bucket in that region's file."
+        raise errors.NotOwner("mirror to", mirror.location, _refuse_stranger(mirror).cause, hint)
+
+
+def _refuse_store(ledger: LedgerFacts, own: OwnerClaim | None, store: StoreFacts) -> OwnerRefusal | None:
+    claim = store.claim
+    if claim is None:
+        if own and ledger.needs_lake and store.is_new_lake_of(own):
+            return _refuse_wrong_lake(store, own)
+        is_known = str(store) in own.locations if own else ledger.is_used
+        return _refuse_stranger(store) if store.has_history and not is_known else None
+    if own is None or claim.installation_id != own.installation_id:
+        if claim.is_ended:
+            return _refuse_ended(store, claim) if store.has_history else None
+        is_copy = own is None and (ledger.was_copied or claim.names_lineage_of(ledger.database))
+        return _refuse_copy(ledger, claim.database) if is_copy else _refuse_stranger(store)
+    if claim.token == own.token:
+        return None
+    if claim.epoch >= own.epoch:
+        return _refuse_replaced(store, claim)
+    # An older claim: the store was restored, or was unreachable during the take-over, or was never part of it.
+    return None if str(store) in own.locations else _refuse_stranger(store)
+
+
+def _refuse_copy(ledger: LedgerFacts, owner: DatabaseIdentity | None) -> OwnerRefusal:
+    database = ledger.database
+    original = f"the database {owner}" if owner else "the database in which it was installed"
+    if ledger.is_standby:
+        cause = f"the database {database} is a standby of {original}, which owns the stores"
+        return OwnerRefusal(RefusalKind.STANDBY, cause, "Point TIERING_WARM_PG_URL at the primary.")
+    hint = f"A copy may only read, until it has stores of its own ({GUIDE}). If it replaces the original, {_SHOW}."
+    if database.is_side_copy:
+        what = "a side copy"
+    elif owner and database.has_lineage_of(owner):
+        what = "a snapshot, a restore or a promoted standby"
+        hint += " If it is the same server under a second address, any run with the first one makes both known."
+    else:
+        what = "a copy"
+    return OwnerRefusal(
+        RefusalKind.COPY, f"the database {database} is {what} of {original}, which owns the stores", hint
+    )
+
+
+def _refuse_stranger(store: StoreFacts) -> OwnerRefusal:
+    if store.claim:
+        cause = f"{store} belongs to the database {store.claim.database} (installation {store.claim.installation_id})"
+    else:
+        cause = f"{store} has the data of another installation"
+    hint = f"Set {SETTINGS[store.name]} to a place of this database's own, or correct the PostgreSQL URLs."
+    return OwnerRefusal(RefusalKind.STRANGER, cause, f"{hint} If that database is lost, see {GUIDE}.")
+
+
+def _refuse_wrong_lake(store: StoreFacts, own: OwnerClaim) -> OwnerRefusal:
+    label, directory = [entry for entry in own.locations.items() if entry[0].startswith(label_of(LAKE, ""))][-1]
+    cause = f"{store} is empty, and the cold rows are in {label}, which was used from the folder {directory}"
+    hint = f"Run the command in that folder, or correct TIERING_S3_URL and {SETTINGS[LAKE]}."
+    return OwnerRefusal(RefusalKind.WRONG_LAKE, cause, f"{hint} If the lake has moved or is lost, see {GUIDE}.")
+
+
+def _refuse_replaced(store: StoreFacts, claim: OwnerClaim) -> OwnerRefusal:
+    if claim.is_ended:
+        cause = f"this database is from before {claim.claimed_by} uninstalled its installation at {claim.claimed_at}"
+        return OwnerRefusal(RefusalKind.ENDED, cause, f"To continue that installation, {_SHOW}.")
+    cause = f"{store} was taken over for the database {claim.database} by {claim.claimed_by} at {claim.claimed_at}"
+    hint = f"Point the PostgreSQL URLs at that database. If this one replaces it, {_SHOW}."
+    return OwnerRefusal(RefusalKind.REPLACED, cause, hint)
+
+
+def _refuse_ended(store: StoreFacts, claim: OwnerClaim) -> OwnerRefusal:
+    cause = f"{store} has outdated rows of an installation that {claim.claimed_by} uninstalled at {claim.claimed_at}"
+    hint = f"Set {SETTINGS[store.name]} to a new bucket, or empty this one if no backup from before then matters."
+    return OwnerRefusal(RefusalKind.ENDED, cause, hint)

@@ -1,0 +1,133 @@
+"""Change an installation's owner: by a person's declaration, by a failover, or to none when it is uninstalled."""
+
+from __future__ import annotations
+
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from tiering import errors
+from tiering.stores.ledger.units import audit
+from tiering.stores.owner import plan
+from tiering.stores.owner.guard import Ownership, OwnerSurvey
+from tiering.stores.owner.holders import BucketClaims
+from tiering.stores.owner.plan import LAKE, StoreFacts
+
+OPERATION = "take over"
+
+
+@dataclass(frozen=True, slots=True)
+class TakenStore:
+    """A store that a take-over claims.
+
+    Attributes:
+        owner: the database that owns it so far, or empty.
+        is_shared: that database has used this very address, as opposed to a store that this one was copied from.
+    """
+
+    name: str
+    location: str
+    owner: str
+    is_shared: bool
+
+
+@dataclass(frozen=True, slots=True)
+class TakeOverPlan:
+    """What a take-over would do.
+
+    Attributes:
+        reason: why the database may not write now; empty if it is the owner, and there is nothing to do.
+        phrase: confirms the take-over. It names what is replaced.
+    """
+
+    installation_id: str
+    database: str
+    reason: str
+    phrase: str
+    stores: tuple[TakenStore, ...]
+
+
+def plan_take_over(ownership: Ownership) -> TakeOverPlan:
+    """Inspect every configured store, without changing anything. Raises as `take_over`."""
+    return _plan(ownership, ownership.survey(ownership.holders, ownership.holders))
+
+
+def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = True) -> TakeOverPlan:
+    """Make this database the owner of the configured stores, which fences the previous one. Idempotent.
+
+    Without `needs_every_store`, an unreachable store gets the claim before it is next written.
+
+    Raises:
+        NotOwner: the database is a standby, or the ledger and the stores belong to different installations.
+        CommitConflict: another take-over was first.
+    """
+    survey = ownership.survey(ownership.holders, ownership.holders if needs_every_store else ())
+    if not needs_every_store and (own := survey.claim):  # a failover leaves a stranger's store alone
+        ours = tuple(store for store in survey.stores if not plan.is_of_stranger(store, own.installation_id))
+        survey = replace(survey, stores=ours)
+    planned = _plan(ownership, survey)
+    if planned.reason:
+        if not ownership.replace_claim(survey, planned.installation_id, actor):
+            raise errors.CommitConflict(OPERATION, "the stores", "another take-over was first", "Run it again.")
+        if survey.ledger.may_record:
+            with ownership.warm.transaction("record", "the take-over") as connection:
+                audit(connection, actor, "take-over", "", None, {"database": planned.database, "was": planned.reason})
+    ownership.require(OPERATION, [store.name for store in survey.stores])
+    return planned
+
+
+def end_installation(ownership: Ownership, actor: str) -> None:
+    """Record in the ledger and the buckets that the installation has ended. Idempotent.
+
+    Raises:
+        NotOwner: the database does not own the lake.
+    """
+    ownership.require("uninstall", [LAKE], [LAKE])
+    survey = ownership.survey([name for name in ownership.holders if name not in (plan.HOT_MONGO, plan.WARM_MONGO)])
+    if survey.claim and not ownership.replace_claim(survey, survey.claim.installation_id, actor, is_ended=True):
+        raise errors.CommitConflict("uninstall", "the stores", "they were taken over meanwhile", "Run it again.")
+
+
+def _plan(ownership: Ownership, survey: OwnerSurvey) -> TakeOverPlan:
+    facts = survey.ledger
+    if facts.is_standby:
+        raise errors.NotOwner(OPERATION, "refused", f"the database {facts.database} is a standby", "Promote it first.")
+    claims = [store.claim for store in survey.stores if store.claim]
+    # A database that has never been used joins the installation of the stores.
+    newest = next((claim for claim in (facts.claim, *claims) if claim), None)
+    installation_id = newest.installation_id if newest else _read_id_of_files(ownership) or str(uuid.uuid4())
+    for store in survey.stores:
+        if store.claim and plan.is_of_stranger(store, installation_id):
+            cause = f"{store} belongs to installation {store.claim.installation_id}, not to {installation_id}"
+            hint = f"Two installations cannot be joined. Correct {plan.SETTINGS[store.name]}, or use a new database."
+            raise errors.NotOwner(OPERATION, "refused", cause, hint)
+    if facts.claim and not facts.may_record:
+        hint = "Use the role that owns the ledger, on a server that accepts writes."
+        raise errors.AccessDenied(OPERATION, "the stores", "this session cannot write to tiering.installation", hint)
+    previous = max(claims, key=lambda claim: claim.epoch, default=facts.claim)
+    phrase = f"replace {previous.database if previous else 'the original'}"
+    stores = tuple(_describe(store, facts.claim) for store in survey.stores)
+    reason = survey.refusal.cause if survey.refusal else ""
+    return TakeOverPlan(installation_id, str(facts.database), reason, phrase, stores)
+
+
+def _read_id_of_files(ownership: Ownership) -> str:
+    """Return the installation ID in the newest file of a lake that has lost its claims, or an empty string."""
+    from tiering.stores.parquet.description import read_footer  # deferred: it loads Arrow
+
+    lake = ownership.holders[LAKE]
+    assert isinstance(lake, BucketClaims)
+    with suppress(errors.NotFound, errors.CorruptCopy, errors.InDeepArchive):
+        # Compacted files have no description.
+        for stat in sorted(lake.objects.list("lake/"), key=lambda stat: stat.modified_at, reverse=True):
+            with lake.objects.open(stat.key) as file:
+                if description := read_footer(file)[0]:
+                    return description.installation_id
+    return ""
+
+
+def _describe(store: StoreFacts, own: plan.OwnerClaim | None) -> TakenStore:
+    if store.claim is None or store.claim.is_ended:
+        return TakenStore(store.name, store.location, "", False)
+    known = own if own and own.token == store.claim.token else store.claim
+    return TakenStore(store.name, store.location, str(store.claim.database), str(store) in known.locations)
