@@ -248,7 +248,8 @@ def _inspect(url: SecretStr) -> Findings:
 
 def _summary(restored: RestoredDirectory) -> str:
     start = f"Start PostgreSQL on {restored.directory}: it opens only after it has reached this target"
-    return f"{restored.moment}. {start}"
+    moved = "".join(f"; the tablespace at {location} is restored in pg_tblspc" for location in restored.tablespaces)
+    return f"{restored.moment}{moved}. {start}"
 
 
 def _connect(restored: Restored, database: str) -> closing[Postgres]:

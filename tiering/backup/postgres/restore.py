@@ -29,9 +29,10 @@ from tiering.backup.stores.postgres.base_tar import unpack
 from tiering.backup.stores.postgres.inspect import reached
 from tiering.backup.stores.postgres.manifest import verify_directory
 from tiering.backup.stores.postgres.programs import PgTools, configure_libraries, remove_visibility_maps
+from tiering.backup.stores.postgres.tablespaces import redirect_tablespaces
 from tiering.errors import AlreadyExists, NotFound, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoreName, lsn_number, lsn_text
-from tiering.stores.postgres.restored import configure_recovery
+from tiering.stores.postgres.restored import allow_in_place_tablespaces, configure_recovery
 from tiering.stores.servers.scratch import ScratchServer
 
 
@@ -71,10 +72,15 @@ class ResolvedTarget:
 
 @dataclass(frozen=True, slots=True)
 class RestoredDirectory:
-    """A data directory that recovers to its target when a server is started on it."""
+    """A data directory that recovers to its target when a server is started on it.
+
+    Attributes:
+        tablespaces: the original locations of the tablespaces that recovery creates inside the directory instead.
+    """
 
     directory: Path
     moment: ResolvedTarget
+    tablespaces: tuple[str, ...] = ()
 
 
 def restore(
@@ -126,11 +132,14 @@ def restore(
         (into / "pg_wal").mkdir(mode=0o700, exist_ok=True)
         ends = moment.beyond or scan.archive.covered_until(moment.stop)
         scan.deliver(into / "pg_wal", lsn_number(moment.links[-1].begins), ends, moment.timeline)
+        tablespaces = redirect_tablespaces(into / "pg_wal", scan.archive.segment_bytes)
         scan.archive.put_histories(into / "pg_wal", 0 if purpose is Purpose.SCRATCH else reserve(scan.archive))
         _mark_archived(into / "pg_wal")
         configure_recovery(into, lsn_text(moment.stop), moment.timeline, is_side_copy=purpose is not Purpose.PRIMARY)
         configure_libraries(into, str(moment.links[-1].facts.get("preload", "")), scan.tools)
-    return RestoredDirectory(into, moment)
+        if tablespaces:
+            allow_in_place_tablespaces(into)
+    return RestoredDirectory(into, moment, tuple(tablespaces))
 
 
 def _choose_timeline(scan: Scan, target: Target, backup_id: str | None) -> int:

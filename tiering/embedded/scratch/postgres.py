@@ -36,6 +36,7 @@ from tiering.embedded.progress import Progress
 from tiering.embedded.scratch.servers import scratch_directory
 from tiering.embedded.state import write_private
 from tiering.errors import SettingsError, VerificationError
+from tiering.stores.postgres.restored import ISOLATION
 from tiering.stores.servers.scratch import SESSION_OPTIONS, ScratchPostgres, ScratchServer
 
 STOP_SECONDS_MAX = 60.0
@@ -48,8 +49,7 @@ _NO_LIBRARY = re.compile('FATAL: could not (access file|load library) "')
 _NO_LOCALE = re.compile('invalid value for parameter "lc_.*')
 # The socket is in a private directory, and TCP connections need a password that is generated for this server.
 HBA = "local all all trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
-SETTINGS = {
-    "listen_addresses": "127.0.0.1",
+SETTINGS = ISOLATION | {
     "shared_buffers": "64MB",
     "max_connections": "40",
     "max_locks_per_transaction": "1024",  # there are few connections, and one query may read every unit
@@ -57,17 +57,8 @@ SETTINGS = {
     "fsync": "off",  # a scratch server is thrown away
     "autovacuum": "off",
     "ssl": "off",
-    "archive_mode": "off",
-    "primary_conninfo": "",
-    "primary_slot_name": "",
-    "synchronous_standby_names": "",
-    "max_worker_processes": "0",  # extensions must not run their jobs on restored data
-    "max_logical_replication_workers": "0",
-    "logging_collector": "off",
     "log_min_messages": "log",
-    "log_destination": "stderr",
     "log_line_prefix": "%m [%p] ",
-    "external_pid_file": "",
 }
 SETTINGS_OF_17 = {"summarize_wal": "off", "event_triggers": "off"}
 
@@ -121,6 +112,7 @@ class LocalScratchPostgres(ScratchPostgres):
             raise SettingsError("start", str(directory), f"PostgreSQL {major} is not installed", hint)
         settings = SETTINGS | (SETTINGS_OF_17 if major >= 17 else {})
         settings |= {"port": str(port), "hba_file": str(hba), "unix_socket_directories": str(private)}
+        settings["data_directory"] = str(directory.absolute())
         settings["max_prepared_transactions"] = _read_prepared_max(programs, directory, log)
         arguments: list[str | Path] = [programs / "postgres", "-D", directory]
         for key, value in settings.items():

@@ -7,7 +7,9 @@ file when recovery ends, so no later start and no standby sees them. Only a side
 from __future__ import annotations
 
 import os
+import re
 import secrets
+from functools import partial
 from pathlib import Path
 
 SIDE_COPY = "tiering.side_copy"
@@ -20,14 +22,25 @@ STACK_FOLDER = "tiering.stack_folder"
 """A custom setting on an embedded server's command line: the inode of its stack. A new port keeps it, a copy not."""
 
 ISOLATION = {
-    SIDE_COPY: "on",
     "archive_mode": "off",
     "archive_command": "",
     "archive_library": "",
+    "archive_cleanup_command": "",
+    "recovery_end_command": "",
+    "primary_conninfo": "",
+    "primary_slot_name": "",
     "synchronous_standby_names": "",
+    "max_logical_replication_workers": "0",  # a subscription would take the primary's changes from the publisher
+    "max_worker_processes": "0",  # pg_cron, TimescaleDB and other extensions run their jobs in these
     "listen_addresses": "127.0.0.1",
+    "unix_socket_directories": ".",  # relative paths are in the data directory
+    "external_pid_file": "external.pid",
+    "logging_collector": "off",
+    "log_destination": "stderr",
 }
-"""The settings that keep a side copy away from the primary's archive, standbys and clients."""
+"""The settings that keep a side copy, a drill or a test restore away from everything that the original server uses."""
+
+SIDE_COPY_SETTINGS = {SIDE_COPY: "on"} | ISOLATION
 
 _SIGNAL = "recovery.signal"
 _COMMENT = "# Written by `tiering restore`"
@@ -35,6 +48,8 @@ _INCLUDE = f"include_if_exists = '{_SIGNAL}'"
 _RECOVERY = """\
 # PostgreSQL deletes this file when the recovery has reached its target.
 restore_command = 'exit 1'  # all required WAL is in pg_wal and was checked; recovery fails if any is missing
+archive_cleanup_command = ''
+recovery_end_command = ''
 recovery_target = ''
 recovery_target_time = ''
 recovery_target_xid = ''
@@ -50,6 +65,13 @@ _RELEASED_MARK = ("restore_command", "exit 1")
 
 _RELEASED = {_RELEASED_MARK, ("hot_standby", "off"), ("primary_conninfo", ""), ("primary_slot_name", "")}
 
+_IN_PLACE = "allow_in_place_tablespaces = 'on'"
+_PATH_SETTING = re.compile(
+    r"\s*(?P<name>data_directory|include|include_if_exists|include_dir)\b[\s=]*('(?P<quoted>(''|[^'])*)'|(?P<bare>\S+))",
+    re.IGNORECASE,
+)
+_INCLUDE_DEPTH_MAX = 10
+
 
 def configure_recovery(directory: Path, stop: str, timeline: int, *, is_side_copy: bool) -> None:
     """Make a data directory recover to the LSN `stop` at startup, and then open as a primary.
@@ -64,8 +86,9 @@ def configure_recovery(directory: Path, stop: str, timeline: int, *, is_side_cop
     lines = [line for line in _without_ours(_read(file)) if not line.startswith(outdated)]
     if is_side_copy:
         lines.append(f"{_COMMENT}: this is a side copy, isolated from the primary.")
-        lines += [f"{name} = '{value}'" for name, value in ISOLATION.items()]
+        lines += [f"{name} = '{value}'" for name, value in SIDE_COPY_SETTINGS.items()]
     _write(file, [*lines, _INCLUDE])
+    _disable_data_directory(directory / "postgresql.conf", directory.resolve())
     (directory / _SIGNAL).write_text(_RECOVERY.format(stop=stop, timeline=timeline))
     (directory / "standby.signal").unlink(missing_ok=True)
 
@@ -75,6 +98,34 @@ def mark_as_replacement(directory: Path) -> None:
     file = directory / "postgresql.auto.conf"
     lines = [line for line in _read(file) if _setting(line)[0] != RECOVERY_ID]
     _write(file, [f"{RECOVERY_ID} = '{secrets.token_hex(8)}'", *lines])
+
+
+def allow_in_place_tablespaces(directory: Path) -> None:
+    """Let a server, and later its standbys, recover with tablespaces that are directories in pg_tblspc."""
+    file = directory / "postgresql.auto.conf"
+    _write(file, [*_read(file), _IN_PLACE])
+
+
+def _disable_data_directory(file: Path, directory: Path, depth: int = 0) -> bool:
+    """Comment out `data_directory` in a file and its includes: the server would start on the original's data.
+
+    postgresql.auto.conf cannot override that setting. A file outside `directory` is never changed. If it has the
+    setting, the result is True, and the line that includes it is commented out instead.
+    """
+    if depth > _INCLUDE_DEPTH_MAX or not os.path.isfile(file) or not os.access(file, os.R_OK):
+        return False
+    lines, is_set = _read(file), False
+    disable_in = partial(_disable_data_directory, directory=directory, depth=depth + 1)
+    for number, line in enumerate(lines):
+        if match := _PATH_SETTING.match(line):
+            name, path = match["name"].lower(), file.parent / (match["bare"] or match["quoted"].replace("''", "'"))
+            included = sorted(path.glob("*.conf")) if name == "include_dir" else [path]
+            if name == "data_directory" or any(map(disable_in, included)):
+                lines[number], is_set = f"# {line}  # disabled by `tiering restore`: it sets data_directory", True
+    if is_set and file.resolve().is_relative_to(directory):
+        _write(file, lines)
+        return False
+    return is_set
 
 
 def remove_restore_settings(directory: Path) -> None:
@@ -94,9 +145,9 @@ def _without_ours(lines: list[str]) -> list[str]:
     """Recognise the settings by name and value, because ALTER SYSTEM rewrites the file without its comments."""
     present, ours, starts = set(map(_setting, lines)), set[tuple[str, str]](), [_COMMENT, _INCLUDE]
     if (SIDE_COPY, "on") in present:
-        ours = set(ISOLATION.items())
+        ours = set(SIDE_COPY_SETTINGS.items())
     if _RELEASED_MARK in present:
-        ours, starts = _RELEASED | set(ISOLATION.items()), [*starts, "recovery_target"]
+        ours, starts = _RELEASED | set(SIDE_COPY_SETTINGS.items()), [*starts, "recovery_target"]
     return [line for line in lines if _setting(line) not in ours and not line.startswith(tuple(starts))]
 
 

@@ -108,16 +108,18 @@ class LogArchive:
             NotFound: no part of the segment is archived.
         """
         buffer, by_timeline = bytearray(self.segment_bytes), dict[int, bytes]()
+        earlier = list[tuple[int, bytes]]()
         for wal_range in self.path:
             if wal_range.begins >= begins + self.segment_bytes or wal_range.ends <= begins:
                 continue
-            is_there = False
-            for start, data in self.pieces(wal_range.timeline, begins):
-                # A timeline's own bytes end where the next one begins; the next one repeats those before.
-                kept = data[: max(0, wal_range.ends - start)]
-                buffer[start - begins : start - begins + len(kept)] = kept
-                is_there = True
-            if is_there:
+            # A timeline's own bytes end where the next one begins. The next one repeats those before, except for a
+            # tablespace that its restore redirected, so the earlier timeline's bytes are written last.
+            pieces = self.pieces(wal_range.timeline, begins)
+            own = [(start, data[: max(0, wal_range.ends - start)]) for start, data in pieces]
+            earlier = own + earlier
+            for start, data in earlier:
+                buffer[start - begins : start - begins + len(data)] = data
+            if own:
                 by_timeline[wal_range.timeline] = bytes(buffer)
         if not by_timeline:
             hint = "Choose an earlier recovery target. `tiering backups` shows the gaps."

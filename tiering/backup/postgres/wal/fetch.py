@@ -14,8 +14,9 @@ from pathlib import Path
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import END, WalRange, covered_until
 from tiering.backup.postgres.wal.archive import RESERVED_HISTORY, LogArchive, histories, segment_bytes_of, write_private
+from tiering.backup.stores.postgres.tablespaces import find_tablespaces, is_used_by_another
 from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, parse_segment_name
-from tiering.errors import NotFound, TransientError
+from tiering.errors import NotFound, PermanentError, TransientError
 from tiering.model.backup import StoreName
 
 ABORT_RECOVERY = 200
@@ -27,7 +28,8 @@ def fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
     """Write a WAL segment or history file to `path`. Return False if the archive ends before it.
 
     Raises:
-        TieringError: the bucket is unreachable, the file is damaged, or the archive has a gap there.
+        TieringError: the bucket is unreachable, the file is damaged, the archive has a gap there, or replaying it would
+            write into another server's tablespace.
     """
     for attempt in range(1, ATTEMPTS):
         with suppress(TransientError):
@@ -58,8 +60,19 @@ def _fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
         return False
     if reach < begins + segment_bytes and is_later:
         raise NotFound("fetch", name, "the archived WAL has a gap there", "Choose a recovery target before the gap.")
-    data = bytearray(segment_bytes)
-    for start, piece in archive.pieces(timeline, begins):
-        data[start - begins : start - begins + len(piece)] = piece
-    write_private(path, bytes(data))
+    data = _assemble(archive, begins)
+    for record in find_tablespaces(data, lambda: _assemble(archive, begins + segment_bytes)):
+        # The WAL is not redirected as in a restore: a standby mixes these segments with those that it streams.
+        if is_used_by_another(record, path.parent.parent):
+            cause = f"it creates tablespace {record.oid} in {record.location}, which another server uses"
+            hint = "Use `tiering restore`, which keeps tablespaces inside the data directory, or another machine."
+            raise PermanentError("fetch", name, cause, hint)
+    write_private(path, data)
     return True
+
+
+def _assemble(archive: LogArchive, begins: int) -> bytes:
+    data = bytearray(archive.segment_bytes)
+    for start, piece in archive.pieces(archive.timeline, begins):
+        data[start - begins : start - begins + len(piece)] = piece
+    return bytes(data)

@@ -25,7 +25,7 @@ from pydantic import SecretStr
 from tiering.errors import AccessDenied, CorruptCopy, NotFound, PermanentError, TieringError
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.stores.postgres.connection import KEEPALIVES, execute, fetch, fetch_one, mapped, translate
-from tiering.stores.postgres.restored import ISOLATION, SIDE_COPY
+from tiering.stores.postgres.restored import SIDE_COPY, SIDE_COPY_SETTINGS
 from tiering.stores.postgres.sessions import track
 
 SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
@@ -214,10 +214,10 @@ class WalServer:
         with self.connected("reconfigure") as connection:
             query = "SELECT name, setting FROM pg_file_settings WHERE sourcefile ~ 'auto[.]conf$' ORDER BY seqno"
             written = fetch(connection, query)
-            for name, ours in reversed(ISOLATION.items()):  # the mark last, so that a second attempt finishes
+            for name, ours in reversed(SIDE_COPY_SETTINGS.items()):  # the mark last, so that a retry finishes
                 values = [value for other, value in written if other == name]
                 if values[-1:] == [ours]:
-                    former = sql.Literal(values[-2]) if len(values) > 1 else sql.SQL("DEFAULT")
+                    former = _as_value(name, values[-2]) if len(values) > 1 else sql.SQL("DEFAULT")
                     execute(connection, sql.SQL("ALTER SYSTEM SET {} TO {}").format(sql.Identifier(name), former))
             execute(connection, "SELECT pg_reload_conf()")
         deadline = time.monotonic() + _RELOAD_SECONDS
@@ -373,6 +373,13 @@ def read_segment_file(path: Path) -> tuple[SegmentHeader, bytes]:
         cause = f"its header says {expected} of {header.segment_bytes} bytes, and it has {len(data)}"
         raise CorruptCopy("read", str(path), cause, "It was not archived.")
     return header, data
+
+
+def _as_value(name: str, setting: str) -> sql.Composable:
+    """Quote a setting for ALTER SYSTEM, which would take a list of directories in one literal for one directory."""
+    if name == "unix_socket_directories":
+        return sql.SQL(", ").join(sql.Literal(path.strip(' "')) for path in setting.split(","))
+    return sql.Literal(setting)
 
 
 def _dsn(url: SecretStr) -> dict[str, Any]:
