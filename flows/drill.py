@@ -57,7 +57,7 @@ def conclude(report: DrillReport) -> State[None]:
 
 
 @flow(name="recover", flow_run_name="recover to {to}")
-def recover(to: str, into: dict[str, str], timeline: int | None = None) -> State[None]:
+def recover(to: str, into: dict[str, str], timeline: int | None = None, cluster: str = "") -> State[None]:
     """Recover stores to a point in time. The run pauses for approval in the Prefect UI before it writes anything.
 
     Args:
@@ -65,8 +65,9 @@ def recover(to: str, into: dict[str, str], timeline: int | None = None) -> State
         into: each store's destination: `{"postgresql": DIRECTORY, "mongodb": URL, "lake": "in-place"}`. Write
             `env:NAME` to read a URL from the worker's environment, which keeps its password out of the parameters.
         timeline: the PostgreSQL timeline to follow; default: the one that the primary was on at the target.
+        cluster: the PostgreSQL cluster from `tiering backups`, if there are several.
     """
-    plan = tasks.plan_recovery(to, into, timeline)
+    plan = tasks.plan_recovery(to, into, timeline, cluster)
     answer = tasks.request_approval(plan, APPROVAL_SECONDS)
     if not answer.approve or answer.confirm != plan.phrase:
         return Cancelled(message=f"not approved: nothing was written. To approve, write {plan.phrase!r}.")

@@ -93,11 +93,11 @@ def summary_of(report: DrillReport) -> tuple[str, str]:
 
 @task(name="plan recovery", **ONCE)
 @watched()
-def plan_recovery(to: str, into: dict[str, str], timeline: int | None) -> RecoveryPlan:
+def plan_recovery(to: str, into: dict[str, str], timeline: int | None, cluster: str = "") -> RecoveryPlan:
     """Choose the backups for the recovery target, and inspect the destinations. Changes nothing."""
     from tiering.recovery import api
 
-    return api.plan_recovery(to, into, timeline)
+    return api.plan_recovery(to, into, timeline, cluster)
 
 
 @task(name="recover", task_run_name="recover to {to}", **ONCE)

@@ -18,6 +18,7 @@ from tests.stores.objects.directory import DirectoryObjects
 from tiering import errors
 from tiering.backup import retention as sweep_backups
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.clock import ClockRecords
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files
 from tiering.backup.files.backups import ApplicationDataBackups
@@ -238,6 +239,7 @@ def test_chunks_are_deleted_with_the_last_backup_that_references_them(catalogue:
         ApplicationDataBackups(catalogue).prove(backup, backup.began_at)
     before = {stat.key for stat in catalogue.vault.names("chunks/")}
     later = real + timedelta(days=102)
+    ClockRecords(catalogue.vault, FILES, "main").record_expiry(later)  # an earlier run has left the long interval
     dry = sweep_backups.retain(catalogue, strategy, later, "test")
     assert [one.entry.backup.backup_id for one in dry[0].plan.removed] == [old.backup_id]
     with_clock = sweep_backups.retain(catalogue, strategy, later, "test", apply=True)

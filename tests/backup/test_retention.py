@@ -6,6 +6,7 @@ import multiprocessing
 import random
 from base64 import b64encode
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -20,10 +21,21 @@ from tests.backup.plan.test_retention import check_moments
 from tests.fakes import Tripwire, Wired
 from tests.stores.objects.directory import DirectoryObjects
 from tiering.backup import retention as sweep_backups
-from tiering.backup.catalogue import Catalogue, mirror
+from tiering.backup.catalogue import Catalogue, mirror, new_backup_id
+from tiering.backup.clock import ClockRecords
+from tiering.backup.primary import find_primary
 from tiering.backup.vault.encrypted import Keyring, Vault
-from tiering.model.backup import Backup, BackupKind, BackupState, BackupStrategy, CatalogueEntry, StoreName
+from tiering.model.backup import (
+    Backup,
+    BackupKind,
+    BackupState,
+    BackupStrategy,
+    CatalogueEntry,
+    StoreName,
+    StoreStrategy,
+)
 from tiering.settings import Settings
+from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStore
 from tiering.stores.postgres.connection import Postgres, execute, fetch
@@ -33,6 +45,10 @@ KEY = b64encode(b"k" * 32).decode()
 PG = StoreName.POSTGRESQL
 # The backup ids date from January 2026, but by the bucket's clock every object is new.
 HISTORY = 26
+STARTED_AT = datetime.now(UTC)
+MONTH_OF_FULL_BACKUPS = BackupStrategy(
+    (StoreStrategy(PG, (), {BackupKind.FULL: timedelta(days=30)}, timedelta(days=7)),)
+)
 
 
 def opened(objects: ObjectStore, *, patient: bool = True) -> Catalogue:
@@ -67,6 +83,7 @@ def fill(catalogue: Catalogue, history: History) -> History:
             catalogue.mark(backup, entry.state, backup.ended_at, {}, "why" if entry.state is BackupState.FAILED else "")
         made.append(replace(entry, backup=replace(backup, objects=stored)))
     catalogue.vault.put(f"backups/{PG}/main/20260101T000000Z-full-ffffff/base/00000", b"a crash left it")
+    ClockRecords(catalogue.vault, PG, "main").record_expiry(history.now)  # earlier runs have left the long intervals
     return replace(history, entries=made)
 
 
@@ -209,3 +226,106 @@ def _rows(database: Postgres) -> list[tuple[object, ...]]:
             tuple(row)
             for row in fetch(connection, "SELECT backup_id, state, size_bytes FROM tiering.backup ORDER BY began_at")
         ]
+
+
+def add_proven(catalogue: Catalogue, at: datetime, cluster: str = "7", **facts: str) -> str:
+    """Publish a proven full backup that a machine took when its clock showed `at`."""
+    position = 0x100 * (len(catalogue.listed()) + 1)
+    backup_id, span = new_backup_id(BackupKind.FULL, at), (f"0/{position:X}", f"0/{position + 8:X}")
+    backup = Backup(backup_id, PG, "main", BackupKind.FULL, None, cluster, at, at, *span, (), {"timeline": 1, **facts})
+    catalogue.publish(backup)
+    catalogue.mark(backup, BackupState.PROVEN, at, {})
+    return backup_id
+
+
+def retain_at(catalogue: Catalogue, now: datetime) -> sweep_backups.Retained:
+    [retained] = sweep_backups.retain(catalogue, MONTH_OF_FULL_BACKUPS, now, "me", apply=True)
+    assert not retained.skipped
+    return retained
+
+
+def kept_ids(catalogue: Catalogue) -> set[str]:
+    return {entry.backup.backup_id for entry in catalogue.entries()}
+
+
+def days_ago(days: int) -> datetime:
+    """The bucket's clock is the real one, and retention deletes nothing with a clock that is ahead of it."""
+    return STARTED_AT - timedelta(days=days)
+
+
+def test_backups_taken_after_a_jump_of_the_clock_do_not_expire_the_earlier_ones(tmp_path: Path) -> None:
+    catalogue = opened(DirectoryObjects(tmp_path))
+    real = {add_proven(catalogue, days_ago(day)) for day in range(435, 430, -1)}
+    for day in range(31, 1, -1):
+        add_proven(catalogue, days_ago(day))
+        if day in (31, 30, 15, 2):
+            plan = retain_at(catalogue, days_ago(day)).plan
+            assert not plan.removed
+            assert "the clock may have jumped" in plan.refused
+
+    add_proven(catalogue, days_ago(1))  # 30 days have passed by either clock
+    assert not retain_at(catalogue, days_ago(1)).plan.refused
+    assert not real & kept_ids(catalogue)
+
+
+def test_nothing_expires_while_the_clock_is_ahead_of_the_database(tmp_path: Path) -> None:
+    catalogue = opened(DirectoryObjects(tmp_path))
+    for day in range(40, 1, -2):
+        add_proven(catalogue, days_ago(day))
+    add_proven(catalogue, days_ago(0), server_ended_at=days_ago(2).isoformat())
+    assert "the database's was at" in retain_at(catalogue, days_ago(0)).plan.refused
+
+
+def test_backup_dated_in_the_future_expires_a_retention_period_after_it_was_noticed(tmp_path: Path) -> None:
+    catalogue = opened(DirectoryObjects(tmp_path))
+    future = add_proven(catalogue, days_ago(-400))
+    for day in range(32, -1, -2):
+        add_proven(catalogue, days_ago(day))
+        if day in (32, 16, 2, 0):
+            retain_at(catalogue, days_ago(day))
+        assert (future in kept_ids(catalogue)) == (day >= 2)
+
+
+def test_clock_that_fell_behind_expires_nothing(tmp_path: Path) -> None:
+    catalogue = opened(DirectoryObjects(tmp_path))
+    real = {add_proven(catalogue, days_ago(day)) for day in range(5)}
+    for day in (900, 899, 898):
+        add_proven(catalogue, days_ago(day))
+        retain_at(catalogue, days_ago(day))
+    assert real < kept_ids(catalogue)
+
+
+def test_backup_dated_in_the_future_has_no_age(fresh_settings: Settings, tmp_path: Path) -> None:
+    catalogue = opened(DirectoryObjects(tmp_path))
+    add_proven(catalogue, days_ago(3))
+    add_proven(catalogue, days_ago(-400))
+    with closing(Postgres(fresh_settings.warm_pg_url, "warm PostgreSQL")) as database:
+        with database.transaction("prepare", "ledger") as connection:
+            execute(connection, sql.SQL(tiering.sql.read("ledger")))
+        mirror(catalogue, database)
+        with database.transaction("read", "mirror", read_only=True) as connection:
+            assert backup_rows.newest(connection) == {("postgresql", "main"): days_ago(3)}
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_another_cluster_expires_the_last_backups_of_the_primary_only_once_confirmed(
+    tmp_path: Path, is_confirmed: bool
+) -> None:
+    catalogue = opened(DirectoryObjects(tmp_path))
+    earlier = [add_proven(catalogue, days_ago(day)) for day in (44, 43, 42)]
+    for day in range(40, -1, -2):
+        add_proven(catalogue, days_ago(day), cluster="8")
+    if is_confirmed:
+        catalogue.vault.put(f"primary/{PG}/main/00000001-8", b"")
+    retain_at(catalogue, days_ago(0))
+    assert kept_ids(catalogue) & set(earlier) == (set() if is_confirmed else set(earlier[1:]))
+
+
+def test_stray_backup_does_not_become_the_primary_by_being_the_oldest(tmp_path: Path) -> None:
+    catalogue = opened(DirectoryObjects(tmp_path))
+    for day in range(33, 0, -2):
+        add_proven(catalogue, days_ago(day))
+    stray = add_proven(catalogue, days_ago(30), cluster="8")
+    retain_at(catalogue, days_ago(0))
+    assert min(kept_ids(catalogue)) == stray
+    assert find_primary(catalogue, PG, "main") == "7"

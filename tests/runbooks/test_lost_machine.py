@@ -1,5 +1,6 @@
 """From the backup location and the key alone to a working installation, by the runbooks' printed commands."""
 
+import re
 import shutil
 import signal
 import subprocess
@@ -100,6 +101,33 @@ def test_a_killed_rebuild_to_an_earlier_point_continues(machine, lost):
     assert_recovered(site, lost, ROWS_EARLIER)
     site.ok("fsck", "--deep")
     assert not Stack(stack).pids("prefect")
+
+
+def test_an_empty_stack_that_was_backed_up_after_the_loss_is_not_rebuilt(machine, lost):
+    shell, site, empty = shell_with_kit(machine, lost), Installation(machine / "new"), Installation(machine / "empty")
+    empty.directory.mkdir()
+    kit = f"TIERING_BACKUP_DIR={machine / 'backups'}\nTIERING_BACKUP_KEY={lost.key}\n"
+    empty.set_policy()
+    with Stack(empty.directory / ".stack") as stack:
+        stack.write_env(empty.directory / ".env")
+        with (empty.directory / ".env").open("a") as file:
+            file.write(kit)
+        assert empty.tiering("backup", "postgresql").code == 1
+        empty.ok("take-over", "--confirm", empty.tiering("take-over", "--json").json["phrase"])
+        empty.ok("install")
+        for store in ("configuration", "lake", "mongodb", "redis", "postgresql"):
+            empty.ok("backup", store, "--no-prove")
+        ((stranger,),) = empty.sql("SELECT system_identifier::text FROM pg_control_system()")
+
+    refusal = shell.run("tiering rebuild --no-start", code=1).err
+    assert "--cluster" in refusal
+    (cluster,) = set(re.findall(r"cluster (\d+) \(", " ".join(refusal.split()))) - {stranger}
+    shell.run(f"tiering rebuild --to {lost.earlier.isoformat()} --dry-run")
+    shell.run(f"tiering rebuild --cluster {cluster} --no-start")
+
+    assert_recovered(site, lost)
+    assert site.setting("s3_secret_key") == lost.variables["TIERING_S3_SECRET_KEY"]
+    assert [latest["problem"] for latest in site.ok("backups", "--json").json["latest_recoverable"]] == ["", ""]
 
 
 def test_lost_rows_are_counted_and_the_rest_is_back(machine, lost):

@@ -15,6 +15,7 @@ from tiering.backup import catalogue as catalogues
 from tiering.backup import retention
 from tiering.backup.catalogue import Catalogue, Progress, no_progress, open_catalogue
 from tiering.backup.interface import StoreBackups
+from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.timelines import Timelines
 from tiering.backup.sources import sources_of, sources_to_back_up
 from tiering.context import load_policies
@@ -44,6 +45,7 @@ class ArchiveState:
 
     Attributes:
         latest_at: the latest recoverable time on the current timeline; None if it is unknown, for the reason `problem`.
+        clusters: the PostgreSQL clusters, if there are several. The timelines are those of the primary's.
     """
 
     store: StoreName
@@ -51,6 +53,7 @@ class ArchiveState:
     timelines: Timelines
     latest_at: datetime | None
     problem: str
+    clusters: ArchivedClusters | None = None
 
 
 def backups_of(catalogue: Catalogue, store: StoreName, source: str, scratch_dir: Path | None = None) -> StoreBackups:
@@ -206,14 +209,15 @@ def describe_archives(
     states = []
     for store, source in sorted({(backup.store, backup.source) for backup in logged}):
         backups = backups_of(catalogue, store, source, scratch_dir)
-        timelines, latest_at, problem = Timelines(backups.subject, ()), None, ""
+        timelines, latest_at, problem, clusters = Timelines(backups.subject, ()), None, "", None
         try:
+            clusters = backups.clusters()
             timelines = backups.timelines()
             timelines.choose(None)
             latest_at = backups.window().ends
         except (errors.PermanentError, errors.VerificationError) as exc:
             problem = exc.cause
-        states.append(ArchiveState(store, source, timelines, latest_at, problem))
+        states.append(ArchiveState(store, source, timelines, latest_at, problem, clusters))
     return states
 
 

@@ -281,6 +281,14 @@ class Catalogue:
         """
         return [_log_range(store, source, stat) for stat in self.vault.names(_log_place(store, source, incarnation))]
 
+    def incarnations(self, store: StoreName, source: str) -> list[str]:
+        """List the incarnations that have archived ranges, without listing the ranges."""
+        place, names, after = _log_place(store, source, None), list[str](), ""
+        while stat := next(self.vault.names(place, after=after), None):
+            names.append(stat.key.removeprefix(place).partition("/")[0])
+            after = f"{place}{names[-1]}/~"
+        return names
+
     def logs_from(self, store: StoreName, source: str, incarnation: str, timeline: int, begins: str) -> list[LogRange]:
         """Like `logs`, but list only the ranges of one timeline that start at or after a position."""
         place = f"{_log_place(store, source, incarnation)}{timeline:08x}/"

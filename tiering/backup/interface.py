@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
+from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.timelines import Timelines
 from tiering.backup.vault.encrypted import THREADS, Vault
 from tiering.errors import CorruptCopy, NotFound, PermanentError
@@ -79,6 +80,7 @@ class StoreBackups(ABC):
     Attributes:
         scratch_dir: the parent directory of scratch servers and files; by default the system's temporary directory.
         timeline: the timeline that restores follow; by default the one that the primary was on at the target.
+        cluster: the system identifier of the PostgreSQL cluster that restores use; by default it follows the target.
     """
 
     store: ClassVar[StoreName]
@@ -86,6 +88,7 @@ class StoreBackups(ABC):
     source: str = "main"
     scratch_dir: Path | None = None
     timeline: str = field(default="", kw_only=True)
+    cluster: str = field(default="", kw_only=True)
 
     @property
     def subject(self) -> str:
@@ -177,8 +180,20 @@ class StoreBackups(ABC):
         """Describe the branches of the source's history. A store without WAL or oplog has none."""
         return Timelines(self.subject, ())
 
+    def clusters(self) -> ArchivedClusters | None:
+        """Describe the source's PostgreSQL clusters; return None unless there are several."""
+        return None
+
+    def choose_cluster(self, at: datetime | None) -> str:
+        """Return the `cluster` that a recovery of production uses for a time, or for `latest` if that is None.
+
+        Raises:
+            NotFound: the operator has to name it.
+        """
+        return ""
+
     def make_primary(self, url: SecretStr) -> None:  # noqa: B027 - only some stores have side copies
-        """Declare that a side copy has replaced the primary, so that it may be archived."""
+        """Declare that a side copy or a new cluster has replaced the primary."""
 
     def find_gaps(self, newest: Backup) -> list[str]:
         """Describe the gaps in the archived WAL or oplog, without contacting the server."""

@@ -14,11 +14,14 @@ from datetime import datetime, timedelta
 
 from tiering.backup.catalogue import REMOVED, Catalogue, Listed, began_at
 from tiering.backup.chunks import place_of
-from tiering.backup.plan.retention import CLOCK_AHEAD_MAX, RetentionPlan, keep_all, plan_retention
+from tiering.backup.clock import ClockRecords
+from tiering.backup.plan.clock import redate, times_of
+from tiering.backup.plan.retention import RetentionPlan, keep_all, plan_retention
 from tiering.backup.plan.wal import parse_history
 from tiering.backup.postgres.wal.archive import histories
+from tiering.backup.primary import find_primary, record_primary
 from tiering.errors import LeaseHeld
-from tiering.model.backup import BackupStrategy, CatalogueEntry, StoreName, StoreStrategy, lsn_text
+from tiering.model.backup import CLOCK_AHEAD_MAX, BackupStrategy, CatalogueEntry, StoreName, StoreStrategy, lsn_text
 from tiering.stores.epochs import past_epoch_names
 
 log = logging.getLogger(__name__)
@@ -95,6 +98,7 @@ def _retain(sweep: _Sweep, strategy: StoreStrategy, source: str, owner: str, app
             ahead = sweep.now - lease.taken_at()
             if ahead > CLOCK_AHEAD_MAX:
                 return replace(planned, skipped=f"this machine's clock is {ahead} ahead of the bucket's")
+            _record_run(sweep, planned.plan)
             return _apply(sweep, planned)
     except LeaseHeld as exc:
         return replace(_plan(sweep, strategy, source), skipped=str(exc))
@@ -103,11 +107,27 @@ def _retain(sweep: _Sweep, strategy: StoreStrategy, source: str, owner: str, app
 def _plan(sweep: _Sweep, strategy: StoreStrategy, source: str) -> Retained:
     entries = sweep.catalogue.all_entries(strategy.store, source)
     logs = sweep.catalogue.logs(strategy.store, source)
-    forks = _forks(sweep, strategy.store, source)
-    plan = plan_retention(strategy, source, entries, logs, sweep.now, forks, expire_unreadable=sweep.expire_unreadable)
+    clock = ClockRecords(sweep.catalogue.vault, strategy.store, source)
+    entries, logs = redate(entries, logs, sweep.now, clock.future_dates())
+    plan = plan_retention(
+        strategy, source, entries, logs, sweep.now, _forks(sweep, strategy.store, source),
+        expire_unreadable=sweep.expire_unreadable, primary=find_primary(sweep.catalogue, strategy.store, source),
+        last_expiry=clock.last_expiry(sweep.now),
+    )  # fmt: skip
     kept = [verdict.entry for verdict in plan.backups if verdict.is_kept]
     leftovers = _leftovers(sweep, strategy.store, source)
     return Retained(plan, (*leftovers, *_unreferenced_chunks(sweep, strategy.store, source, kept)))
+
+
+def _record_run(sweep: _Sweep, plan: RetentionPlan) -> None:
+    """Record what later runs cannot tell from the backups that remain."""
+    catalogue, where = sweep.catalogue, (plan.store, plan.source)
+    clock = ClockRecords(catalogue.vault, *where)
+    furthest = max(times_of(catalogue.all_entries(*where), catalogue.logs(*where)), default=sweep.now)
+    clock.record_future(furthest, sweep.now)
+    if plan.removed or plan.removed_logs:
+        catalogue.vault.discard(clock.record_expiry(sweep.now))
+        record_primary(catalogue, *where)
 
 
 def _forks(sweep: _Sweep, store: StoreName, source: str) -> dict[tuple[str, int], str]:

@@ -14,8 +14,8 @@ import typer
 from tiering import errors
 from tiering.cli import backup_location
 from tiering.cli import output as out
-from tiering.cli.common import Json, actor, run_in_foreground
-from tiering.model.backup import BackupKind, BackupState, StoreName
+from tiering.cli.common import Cluster, Json, actor, run_in_foreground
+from tiering.model.backup import CLOCK_AHEAD_MAX, BackupKind, BackupState, StoreName
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
@@ -68,6 +68,9 @@ def backups(context: typer.Context, store: Only = None, as_json: Json = False) -
     latest = [{"store": a.store, "source": a.source, "at": a.latest_at, "problem": a.problem} for a in archives]
     document = {"now": now, "backups": [_document_of(entry) for entry in entries], "due": due, "gaps": gaps}
     tables = [_entries_table(entries, now), *([_due_table(due)] if due else [])]
+    if clusters := _clusters(archives):
+        heads = ["store", "source", "cluster", "version", "state", "from", "to"]
+        tables.append(out.Table("clusters", heads, [tuple(cluster.values()) for cluster in clusters], ["source"]))
     if archives:
         heads = ["store", "source", "timeline", "state", "parent", "fork", "forked at", "from", "to"]
         rows = [tuple(timeline.values()) for timeline in timelines]
@@ -76,7 +79,19 @@ def backups(context: typer.Context, store: Only = None, as_json: Json = False) -
         tables.append(out.Table("latest recoverable time", ["store", "source", "time", "problem"], rows))
     if gaps:
         tables.append(out.Table("gaps", ["store", "source", "gap"], [(g.store, g.source, g.text) for g in gaps]))
-    out.emit(document | {"timelines": timelines, "latest_recoverable": latest}, as_json, *tables)
+    out.emit(document | {"clusters": clusters, "timelines": timelines, "latest_recoverable": latest}, as_json, *tables)
+
+
+def _clusters(archives: list[ArchiveState]) -> list[dict[str, object]]:
+    return [
+        {
+            "store": archive.store, "source": archive.source, "cluster": cluster.system_id, "version": cluster.version,
+            "state": archive.clusters.state_of(cluster), "begins_at": cluster.begins_at, "ends_at": cluster.ends_at,
+        }
+        for archive in archives
+        if archive.clusters
+        for cluster in archive.clusters.all
+    ]  # fmt: skip
 
 
 def _timelines(archives: list[ArchiveState]) -> list[dict[str, object]]:
@@ -153,20 +168,22 @@ def backup(
     source: Annotated[str | None, typer.Option(help="The server: main, hot, warm or platform. Default: all.")] = None,
     proof: Annotated[bool, typer.Option("--prove/--no-prove", help="Run the test restore.")] = True,
     is_primary: Annotated[
-        bool, typer.Option("--primary", help="The server is a side copy that has replaced the primary.")
+        bool, typer.Option("--primary", help="The server, a side copy or a new cluster, has replaced the primary.")
     ] = False,
     as_json: Json = False,
 ) -> None:
     """Take a backup and verify it by a test restore.
 
     Reads the backup back, then starts a temporary server on it and checks the data. A side copy, which
-    `tiering restore` makes, is refused unless you pass --primary.
+    `tiering restore` makes, is refused unless you pass --primary. After pg_upgrade, --primary makes `latest` follow
+    the new cluster.
 
     Examples:
         tiering backup postgresql
         tiering backup postgresql --kind incremental --no-prove
     """
     from tiering.backup import api
+    from tiering.backup.primary import is_of_another_cluster
     from tiering.backup.sources import MAIN, sources_to_back_up
 
     settings, catalogue = api.opened()
@@ -184,6 +201,9 @@ def backup(
                 backups.prove(new_backup, datetime.now(UTC), advance)
         if consistency := new_backup.facts.get("consistency"):
             out.note(f"{backups.subject}: {consistency}.")
+        if is_of_another_cluster(catalogue, new_backup):
+            remedy = f"If it has replaced the primary, run `tiering backup {store} --primary`."
+            out.note(f"{backups.subject}: the earlier backups are of another cluster than this server. {remedy}")
         taken.append(catalogue.entry(new_backup.backup_id))
     _update_catalogue_table(settings, catalogue)
     out.emit({"backups": [_document_of(entry) for entry in taken]}, as_json, _entries_table(taken, datetime.now(UTC)))
@@ -242,6 +262,7 @@ def restore(
     timeline: Annotated[
         str, typer.Option(help="A timeline from `tiering backups`. Default: the primary's at the target.")
     ] = "",
+    cluster: Cluster = "",
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Allow replacing data on the server.")] = False,
     as_json: Json = False,
 ) -> None:
@@ -263,6 +284,8 @@ def restore(
     _check_target(to)
     if timeline and store not in api.LOGGED:
         raise typer.BadParameter(f"{store} has no timelines", param_hint="--timeline")
+    if cluster and store is not StoreName.POSTGRESQL:
+        raise typer.BadParameter("it applies only to postgresql", param_hint="--cluster")
     settings = load_recovery_settings()
     catalogue = open_catalogue(settings)
     place = load_url(into.removeprefix("env:")).get_secret_value() if into.startswith("env:") else into
@@ -270,7 +293,7 @@ def restore(
         is_side_copy = not api.is_configured_server(store, place)
         request = RestoreRequest(to, place, datetime.now(UTC), overwrite, backup_id, advance, is_side_copy)
         backups = api.backups_of(catalogue, store, source, settings.scratch_dir)
-        done = replace(backups, timeline=timeline).restore(request)
+        done = replace(backups, timeline=timeline, cluster=cluster).restore(request)
     table = out.record("restored", {"store": store, "result": done})
     out.emit({"restored": store, "source": source, "to": to, "what": done}, as_json, table)
 
@@ -299,6 +322,7 @@ def _due(strategy: BackupStrategy, entries: list[CatalogueEntry], now: datetime,
     from tiering.policy.backups import due_next
 
     usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
+    usable = [backup for backup in usable if not backup.is_dated_after(now)]
     due: list[Due] = []
     for rules in strategy.stores:
         if store in (None, rules.store):
@@ -337,7 +361,9 @@ def _due_table(due: list[Due]) -> out.Table:
 
 
 def _age(age: timedelta) -> str:
-    hours = age.total_seconds() / 3600
+    if -age > CLOCK_AHEAD_MAX:
+        return "future"
+    hours = max(0.0, age.total_seconds()) / 3600
     return f"{hours / 24:.1f} d" if hours >= 48 else f"{hours:.1f} h"
 
 

@@ -25,6 +25,9 @@ if TYPE_CHECKING:
     from tiering.stores.opening import Stores
 
 Json = Annotated[bool, typer.Option("--json", help="Print the result as one JSON document.")]
+Cluster = Annotated[
+    str, typer.Option(metavar="<id>", help="A PostgreSQL cluster from `tiering backups`, if there are several.")
+]
 Class = Annotated[str | None, typer.Option("--class", metavar="<class>", help="Only datasets of this data class.")]
 OneDataset = Annotated[str | None, typer.Option("--dataset", metavar="<dataset>", help="Only this dataset.")]
 At = Annotated[

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering.cli import output as out
-from tiering.cli.common import Json, actor, instant
+from tiering.cli.common import Cluster, Json, actor, instant
 from tiering.cli.embedded import DEFAULT_DIRECTORY, IN_TABLE, Directory, show_progress
 from tiering.cli.platform import addresses, start_platform
 from tiering.cli.reconcile import reconciled_tables
@@ -27,6 +27,7 @@ def rebuild(
     timeline: Annotated[
         int | None, typer.Option(help="The PostgreSQL timeline. Default: the primary's at the target.", min=1)
     ] = None,
+    cluster: Cluster = "",
     start: Annotated[bool, typer.Option(help="Start Prefect, the schedules and the archivers at the end.")] = True,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the plan.")] = False,
     directory: Directory = DEFAULT_DIRECTORY,
@@ -48,7 +49,7 @@ def rebuild(
     from tiering.recovery.rebuild import run
 
     with show_progress(IN_TABLE) as report:
-        machine = run.open_machine(directory, report, timeline)
+        machine = run.open_machine(directory, report, timeline, cluster)
         plan = run.plan_rebuild(machine, target)
         if not dry_run:
             begin = partial(start_platform, directory, report) if start else None

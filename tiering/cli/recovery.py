@@ -11,7 +11,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import output as out
-from tiering.cli.common import Json, actor, instant, run_in_foreground
+from tiering.cli.common import Cluster, Json, actor, instant, run_in_foreground
 from tiering.cli.reconcile import reconciled_tables
 from tiering.model.incident import Incident
 
@@ -110,6 +110,7 @@ def recover(
     timeline: Annotated[
         int | None, typer.Option(help="The PostgreSQL timeline. Default: the primary's at the target.", min=1)
     ] = None,
+    cluster: Cluster = "",
     approve: Annotated[str, typer.Option(help="Your name, to allow overwriting data; requires --confirm.")] = "",
     confirm: Annotated[str, typer.Option(help="The confirmation phrase from the plan.")] = "",
     as_json: Json = False,
@@ -133,7 +134,7 @@ def recover(
     from tiering.recovery import api
 
     places = dict(item.partition("=")[::2] for item in into)
-    plan = api.plan_recovery(to, places, timeline)
+    plan = api.plan_recovery(to, places, timeline, cluster)
     out.note(plan.markdown)
     if plan.needs_approval and (not approve or confirm != plan.phrase):
         cause = "a destination has data and overwriting it was not approved"

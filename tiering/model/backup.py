@@ -61,6 +61,9 @@ class StoredObject:
     sha256: str
 
 
+CLOCK_AHEAD_MAX = timedelta(hours=24)
+"""How far two clocks may differ. A backup that is dated further in the future has an unknown age."""
+
 HAS_ALL_BLOCKS = "has_all_blocks"
 """The fact that marks an incremental backup as checked against the server's WAL summaries."""
 
@@ -93,6 +96,10 @@ class Backup:
     ends: str
     objects: tuple[StoredObject, ...]
     facts: Mapping[str, object] = field(default_factory=dict)
+
+    def is_dated_after(self, now: datetime) -> bool:
+        """Return whether it is dated so far in the future that a clock was wrong."""
+        return self.began_at - now > CLOCK_AHEAD_MAX
 
     @property
     def may_lack_blocks(self) -> bool:

@@ -45,7 +45,11 @@ class CoverageCollector:
         """
         settings = self._settings
         strategies, objectives = _parse(read_policies(settings.policies), str(settings.policies))
-        stores = [self._cover(one, source) for one in strategies for source in sources_to_back_up(settings, one.store)]
+        stores = [
+            self._cover(strategy, source, now)
+            for strategy in strategies
+            for source in sources_to_back_up(settings, strategy.store)
+        ]
         if not stores:
             return Coverage(now)
         reports = newest_by_tier(self._catalogue.vault, [signer.public for signer in signers_of(settings)])
@@ -53,8 +57,9 @@ class CoverageCollector:
         stack_dir = Path(read_variables()[1].get("TIERING_STACK_DIR", ".stack"))
         return Coverage(now, stores, drills, bool(shared_disk(settings, stack_dir)))
 
-    def _cover(self, strategy: StoreStrategy, source: str) -> StoreCoverage:
-        covered = StoreCoverage(strategy, source, self._catalogue.all_entries(strategy.store, source))
+    def _cover(self, strategy: StoreStrategy, source: str, now: datetime) -> StoreCoverage:
+        entries = self._catalogue.all_entries(strategy.store, source)
+        covered = StoreCoverage(strategy, source, [entry for entry in entries if not entry.backup.is_dated_after(now)])
         if not (covered.newest and strategy.log_window):
             return covered
         try:

@@ -38,7 +38,7 @@ def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tup
             for name, is_proven in (("backup_age", False), ("proven_backup_age", True)):
                 for (store, source), began in backup_rows.newest(connection, proven=is_proven).items():
                     if store in backed_up:
-                        values[Series(name, f"{store}/{source}")] = (now - began).total_seconds()
+                        values[Series(name, f"{store}/{source}")] = max(0.0, (now - began).total_seconds())
         if fetch(connection, "SELECT to_regclass('tiering.retention')")[0][0]:
             kept = {d.name: 0 for d in stores.policies.datasets if d.state == "moves"} | kept_units(connection)
             values |= {Series("unusually_expired_units", name): float(count) for name, count in kept.items()}

@@ -151,9 +151,11 @@ def trusted_keys() -> list[str]:
     return [signer.public for signer in signers_of(load_recovery_settings())]
 
 
-def plan_recovery(to: str, into: Mapping[str, str], timeline: int | None = None) -> recover.RecoveryPlan:
+def plan_recovery(
+    to: str, into: Mapping[str, str], timeline: int | None = None, cluster: str = ""
+) -> recover.RecoveryPlan:
     """Plan a recovery from the configured vault; see `recover.plan_recovery`."""
-    return recover.plan_recovery(_sources(), to, _resolved(into), timeline)
+    return recover.plan_recovery(_sources(), to, _resolved(into), timeline, cluster)
 
 
 def run_recovery(

@@ -39,6 +39,7 @@ class Step:
     place: str
     occupant: str
     backup_id: str
+    cluster: str = field(default="", kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,24 +113,32 @@ class Outcome:
 
 
 def plan_recovery(
-    sources: Sequence[StoreBackups], to: str, into: Mapping[str, str], timeline: int | None = None
+    sources: Sequence[StoreBackups], to: str, into: Mapping[str, str], timeline: int | None = None, cluster: str = ""
 ) -> RecoveryPlan:
     """Validate the recovery target and inspect the destinations, without changing anything.
 
     `to` is a time with a time zone, or `latest`. `into` has a destination for each `store` or `store/source`.
     `timeline` is the PostgreSQL timeline to follow, by default the one that the primary was on at the target.
+    `cluster` is the PostgreSQL cluster, if the vault has several.
 
     Raises:
         BadArgument: a store has no backups, or the target is not recoverable; the message gives the window.
+        NotFound: the operator has to name the cluster.
     """
-    chosen = _chosen(sources, into, timeline)
+    target = None if to == LATEST else parse_instant(to, f"Write {LATEST}, or {EXAMPLE}.")
+    if cluster and not any(name.startswith(StoreName.POSTGRESQL) for name in into):
+        raise errors.BadArgument("recover", f"cluster {cluster}", "PostgreSQL is not among the stores")
+    chosen = [
+        (replace(backups, cluster=replace(backups, cluster=cluster).choose_cluster(target)), place)
+        for backups, place in _chosen(sources, into, timeline)
+    ]
     # A lake that is restored in place follows the catalog, whenever its inventories were taken.
     windows = [backups.window() for backups, _ in [pair for pair in chosen if pair[1] != IN_PLACE] or chosen]
     points = choose_points(windows, 0)
     if not points:
         raise errors.BadArgument("recover to", to, "these stores have no common recoverable time")
     newest, oldest = points[0].at, points[-1].at
-    at = newest if to == LATEST else parse_instant(to, f"Write {LATEST}, or {EXAMPLE}.")
+    at = target or newest
     if not oldest <= at <= newest:
         cause = f"these stores are recoverable from {oldest.isoformat()} to {newest.isoformat()}"
         raise errors.BadArgument(
@@ -151,6 +160,7 @@ def plan_recovery(
             backups.redact(place),
             backups.occupant(place),
             backups.newest().backup.backup_id,
+            cluster=backups.cluster,
         )
         for backups, place in chosen
     )
@@ -202,7 +212,7 @@ def recover(
     for backups, place in sorted(chosen, key=lambda pair: pair[0].store is not StoreName.POSTGRESQL):
         step = planned[backups.store, backups.source]
         try:
-            text = backups.recover(plan.at, place, is_approved=bool(approved_by))
+            text = replace(backups, cluster=step.cluster).recover(plan.at, place, is_approved=bool(approved_by))
             if ours and ours.stack and backups.store is StoreName.POSTGRESQL:
                 live.start_postgres(ours.stack)
                 text = f"{live.without_start_hint(text)}; the embedded server is running on it"

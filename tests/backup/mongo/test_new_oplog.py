@@ -115,6 +115,9 @@ def test_archiver_continues_when_its_url_points_to_a_new_replica_set(fresh_setti
         assert not service.done(), service.exception()
         wait_until(lambda: len(catalogue.entries(MONGODB)) == 2, "the archiver retries its full backup")
         write_archived(catalogue, url, "after")
+        with pytest.raises(errors.NotFound, match="another replica set"):
+            restore(catalogue, "latest", urls[1], now=now(), is_approved=True)
+        MongoBackups(catalogue).make_primary(url)
     service.result()
     assert sum("ALARM" in message for message in messages) == 1, messages
     assert_restorable_but_for_the_gap(catalogue, urls[1], before, lost)

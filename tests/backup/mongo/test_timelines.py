@@ -93,6 +93,22 @@ def test_a_side_copy_is_backed_up_only_once_it_is_declared_the_primary(catalogue
     assert restore(backups, "latest", copy) == {1, 2, 3}
 
 
+def test_latest_follows_another_replica_set_only_once_it_is_declared_the_primary(catalogue, servers):
+    (primary, other), backups = servers, MongoBackups(catalogue)
+    write(primary, "production")
+    first = backup(catalogue, primary, "main", now())
+    write(other, "staging")
+    second = backup(catalogue, other, "main", now())
+
+    with pytest.raises(errors.NotFound, match=f"timeline {second.incarnation} is of another replica set"):
+        restore(backups, "latest", primary)
+    with pytest.raises(errors.BadArgument, match="not on a current timeline"):
+        plan_recovery([backups], "latest", {"mongodb": primary.get_secret_value()})
+    assert restore(replace(backups, timeline=first.incarnation), "latest", primary) == {"production"}
+    backups.make_primary(other)
+    assert restore(backups, "latest", primary) == {"staging"}
+
+
 def test_the_oplog_does_not_continue_a_backup_whose_last_writes_the_server_has_lost(catalogue, servers):
     """As after a forced failover to a member that had the archived entries, but not the backed-up ones."""
     (primary, former), backups = servers, MongoBackups(catalogue)

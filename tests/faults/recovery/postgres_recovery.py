@@ -34,7 +34,8 @@ from tests.stores.objects.directory import DirectoryObjects
 from tests.wait import wait_until
 from tiering import errors
 from tiering.backup.plan.wal import Target, TargetKind, parse_target
-from tiering.backup.postgres.restore import ResolvedTarget, RestoredDirectory, resolve, scan_of
+from tiering.backup.postgres.clusters import scan_of
+from tiering.backup.postgres.restore import ResolvedTarget, RestoredDirectory, resolve
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.embedded import Stack
 from tiering.embedded.s3 import BUCKETS, REGION

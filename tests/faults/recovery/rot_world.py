@@ -37,7 +37,7 @@ from tiering.backup.lake import take as backup_lake
 from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.postgres import restore as restore_postgres
-from tiering.backup.postgres.wal.archive import LogArchive
+from tiering.backup.postgres.wal.archive import LogArchive, newest_of
 from tiering.backup.postgres.wal.stream import SLOT
 from tiering.backup.redis import restore as restore_redis
 from tiering.backup.redis import take as backup_redis
@@ -161,7 +161,7 @@ class RotWorld:
     def _log(self, timeline: int) -> None:
         catalogue = self.catalogue()
         logs = [one for one in catalogue.logs(StoreName.POSTGRESQL, SOURCE) if one.timeline == timeline]
-        newest = restore_postgres.newest_of(catalogue, SOURCE)
+        newest = newest_of(catalogue, SOURCE)
         size = int(str(newest.facts["wal_segment_bytes"]))
         archive = LogArchive(catalogue, SOURCE, newest.incarnation, size, timeline)
         for begins in sorted({lsn_number(one.begins) // size * size for one in logs}):

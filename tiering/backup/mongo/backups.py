@@ -19,12 +19,13 @@ from tiering.backup.interface import Details, Restored, RestoreRequest, StoreBac
 from tiering.backup.mongo import standalone
 from tiering.backup.mongo.restore import reach_of, restore
 from tiering.backup.mongo.standalone import is_standalone
-from tiering.backup.mongo.take import Dumped, collections_of
+from tiering.backup.mongo.take import Dumped, collections_of, ensure_incarnation
 from tiering.backup.mongo.take import backup as take_backup
 from tiering.backup.mongo.timelines import archived_until, ends_wall, survey
 from tiering.backup.mongo.window import read_window
 from tiering.backup.plan.heartbeat import validate_chain
 from tiering.backup.plan.timelines import EARLIEST, NEVER, Timelines
+from tiering.backup.primary import confirm_primary
 from tiering.backup.stores.mongo import layout
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.errors import FingerprintMismatch, PermanentError, Unsupported
@@ -219,6 +220,9 @@ class MongoBackups(StoreBackups):
             if (incarnation := server.incarnation()) and incarnation.is_side_copy:
                 primary = replace(incarnation, is_side_copy=False)
                 server.record_incarnation(primary, note="it replaced the primary", now=datetime.now(UTC))
+            if self.source != PLATFORM and not server.is_standalone():
+                name = ensure_incarnation(self.catalogue, server, self.source, datetime.now(UTC)).name
+                confirm_primary(self.catalogue, self.store, self.source, name)
 
     @override
     def find_gaps(self, newest: Backup) -> list[str]:

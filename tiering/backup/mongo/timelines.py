@@ -9,7 +9,9 @@ from typing import cast
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo.ranges import read_newest
+from tiering.backup.plan.clusters import clusters_by_incarnation
 from tiering.backup.plan.timelines import Timeline, Timelines
+from tiering.backup.primary import find_primary
 from tiering.errors import CorruptCopy, KeyMissing
 from tiering.model.backup import Backup, LogRange, StoreName
 from tiering.stores.mongo.server.entries import Position, wall_of_raw
@@ -18,7 +20,8 @@ from tiering.stores.mongo.server.entries import Position, wall_of_raw
 def survey(catalogue: Catalogue, source: str) -> Timelines:
     """Find the times that each incarnation covers, from its first backup to its last archived operation."""
     backups, logs = defaultdict[str, list[Backup]](list), defaultdict[str, list[LogRange]](list)
-    for entry in catalogue.readable(StoreName.MONGODB, source):
+    entries = catalogue.readable(StoreName.MONGODB, source)
+    for entry in entries:
         backups[entry.backup.incarnation].append(entry.backup)
     for span in catalogue.logs(StoreName.MONGODB, source):
         logs[span.incarnation].append(span)
@@ -43,7 +46,12 @@ def survey(catalogue: Catalogue, source: str) -> Timelines:
                 is_one_backup=ended == [max(moments)],
             )
         )  # fmt: skip
-    return Timelines(f"{StoreName.MONGODB}/{source}", timelines)
+    clusters = clusters_by_incarnation([entry.backup for entry in entries])
+    foreign = []
+    if len(set(clusters.values())) > 1:
+        primary = find_primary(catalogue, StoreName.MONGODB, source)
+        foreign = [name for name, cluster in clusters.items() if cluster != primary]
+    return Timelines(f"{StoreName.MONGODB}/{source}", timelines, foreign)
 
 
 def archived_until(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[datetime]:

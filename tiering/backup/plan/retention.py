@@ -8,18 +8,22 @@ The guarantees for each source are:
   or oplog after them.
 - An older backup that is kept also keeps the WAL that it needs to become consistent.
 - The parent of a kept backup is kept, and so are the two newest PROVEN full backups, whatever their age.
+- Backups of another cluster replace none of the primary's, which keeps its own PROVEN backups and its last state.
 - A backup whose key is missing is kept with the WAL or oplog that it may need, because the key may be found.
 
-Nothing expires while no full backup is PROVEN, or while the clock is far ahead of the newest backup.
+Nothing expires while no full backup is PROVEN, or while the clock is in doubt (`clock.py`).
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
+from tiering.backup.plan.clock import doubt_clock
+from tiering.backup.plan.clusters import clusters_by_incarnation
+from tiering.backup.plan.timelines import NEVER
 from tiering.model.backup import (
     Backup,
     BackupKind,
@@ -33,8 +37,6 @@ from tiering.model.backup import (
 
 PROVEN_MIN = 2
 """The number of PROVEN full backups that are kept regardless of age."""
-
-CLOCK_AHEAD_MAX = timedelta(hours=24)
 
 _KEY_MAY_BE_FOUND = "its key is missing; --expire-unreadable deletes it"
 _AFTER_ALL = "~"
@@ -97,18 +99,25 @@ def plan_retention(
     forks: Mapping[tuple[str, int], str] | None = None,
     *,
     expire_unreadable: bool = False,
+    primary: str = "",
+    last_expiry: datetime = NEVER,
 ) -> RetentionPlan:
     """Decide which backups and ranges of one source expire.
 
-    `forks` maps (incarnation, timeline) to the position at which that timeline branched off, where known.
+    `forks` maps (incarnation, timeline) to the position at which that timeline branched off, where known. `primary` is
+    the primary's cluster; without it, each cluster is taken to have replaced the previous one. A jump of the clock
+    is looked for only after `last_expiry`.
     """
     own_entries = sorted(entries, key=lambda entry: entry.backup.backup_id)
-    bases = _Bases(strategy, own_entries, logs, now, forks or {})
+    clusters = clusters_by_incarnation([entry.backup for entry in own_entries])
+    foreign = {incarnation for incarnation, cluster in clusters.items() if primary not in ("", cluster)}
+    bases = _Bases(strategy, own_entries, logs, now, forks or {}, foreign)
     reasons = _reasons(strategy, own_entries, bases, now)
     unreadable = [entry.backup for entry in own_entries if entry.is_key_missing]
     for backup in unreadable:
         reasons[backup.backup_id] = [] if expire_unreadable else [_KEY_MAY_BE_FOUND]
-    if refused := _refusal(own_entries, logs, reasons, now):
+    doubt = doubt_clock(own_entries, logs, now, max(strategy.retention.values()), last_expiry)
+    if refused := doubt or _refusal(own_entries, reasons):
         kept = tuple(
             Verdict(entry, True, tuple(reasons[entry.backup.backup_id]) or (refused,)) for entry in own_entries
         )
@@ -184,7 +193,10 @@ def _reasons(
         kept_for = strategy.retention.get(entry.backup.kind, strategy.retention[BackupKind.FULL])
         if entry.backup.ended_at >= now - kept_for:
             reasons[entry.backup.backup_id].append(f"{entry.backup.kind} backups are kept for {_days(kept_for)}")
-    for backup, why in _last_proven(entries) + bases.chosen:
+    proven = _last_proven(entries)
+    of_primary = _last_proven([entry for entry in entries if entry.backup.incarnation not in bases.foreign])
+    proven += [(backup, f"{why} of the primary's cluster") for backup, why in of_primary if (backup, why) not in proven]
+    for backup, why in proven + bases.chosen:
         reasons[backup.backup_id].append(why)
     parents = {entry.backup.backup_id: entry.backup.parent_id for entry in entries}
     # Newest first: a parent that is kept for a child's sake keeps its own parent.
@@ -230,7 +242,9 @@ class _Bases:
         logs: Sequence[LogRange],
         now: datetime,
         forks: Mapping[tuple[str, int], str],
+        foreign: Collection[str],
     ) -> None:
+        self.foreign = foreign
         self._forks = {key: encode_position(position) for key, position in forks.items()}
         self.has_window = strategy.log_window is not None
         self.opens = now - (strategy.log_window or timedelta())
@@ -285,10 +299,11 @@ class _Bases:
         an idle server archives nothing more. For a server that was just recovered, only the timeline's start is known.
         """
         shown = {branch for at, name, branch in self._activity if at >= self.opens and name == history}
-        if self._activity and max(self._activity)[1] == history:
-            newest = max(branch for _, name, branch in self._activity if name == history)
+        activity = [event for event in self._activity if history in self.foreign or event[1] not in self.foreign]
+        if activity and max(activity)[1] == history:
+            newest = max(branch for _, name, branch in activity if name == history)
             shown |= {branch for name, branch in self._forks if name == history and branch > newest}
-        last = max((event for event in self._activity if event[0] < self.opens), default=None)
+        last = max((event for event in activity if event[0] < self.opens), default=None)
         return sorted(shown | ({last[2]} if last and last[1] == history else set()))
 
     def _whole_from(self, logs: Iterable[_Log], branch: int) -> str:
@@ -366,15 +381,10 @@ def _own_log(backup: Backup) -> tuple[str, str, str, str]:
     return backup.backup_id, backup.incarnation, encode_position(backup.begins), encode_position(backup.ends)
 
 
-def _refusal(
-    entries: Sequence[CatalogueEntry], logs: Sequence[LogRange], reasons: Mapping[str, Sequence[str]], now: datetime
-) -> str:
+def _refusal(entries: Sequence[CatalogueEntry], reasons: Mapping[str, Sequence[str]]) -> str:
     """Return the reason why nothing may expire, or ""."""
     if not entries:
         return "there is no backup"
-    newest = max([entry.backup.ended_at for entry in entries] + [log.stored_at for log in logs])
-    if now - newest > CLOCK_AHEAD_MAX:
-        return f"the newest backup is from {newest:%Y-%m-%d %H:%M}Z: either none was taken since, or the clock is wrong"
     proven = [
         e for e in usable(entries) if e.state is BackupState.PROVEN and e.backup.kind is not BackupKind.INCREMENTAL
     ]

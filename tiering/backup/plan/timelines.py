@@ -7,7 +7,7 @@ archived commits and backups do: a timeline is the primary's for as long as it i
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
@@ -55,31 +55,37 @@ class Timeline:
         return self.ancestors[-1] if self.ancestors else ""
 
     def __str__(self) -> str:
-        as_of = f", as of {_text(self.forked_at)}" if self.forked_at else ""
+        as_of = f", as of {time_text(self.forked_at)}" if self.forked_at else ""
         fork = f" (forked from {self.parent} at {self.fork}{as_of})" if self.parent else ""
-        return f"timeline {self.name}{fork} covers {_text(self.begins_at)} to {_text(self.ends_at)}"
+        return f"timeline {self.name}{fork} covers {time_text(self.begins_at)} to {time_text(self.ends_at)}"
 
 
 class Timelines:
-    """The timelines of one source that have an archived commit or a backup."""
+    """The timelines of one source that have an archived commit or a backup.
 
-    def __init__(self, subject: str, timelines: Sequence[Timeline]) -> None:
+    `foreign` names those of another MongoDB cluster than the primary's, which `latest` does not follow.
+    """
+
+    def __init__(self, subject: str, timelines: Sequence[Timeline], foreign: Collection[str] = ()) -> None:
         self.subject = subject
         self.all = sorted(timelines, key=lambda timeline: timeline.begins_at)
         self._of_primary = [timeline for timeline in self.all if not self._is_stray(timeline)]
         self._continued = {child.parent for child in self._of_primary if child.continues}
-        self.current = self._find_current()
-        """The primary's timeline; None if there is no timeline, or if two compete."""
+        last = self._find_current()
+        self.unconfirmed = last if last and last.name in foreign else None
+        """The timeline that was archived last, if it does not descend from the primary's."""
+        self.current = None if self.unconfirmed else last
+        """The primary's timeline; None if there is no timeline, if two compete, or if the last one is unconfirmed."""
 
     def __str__(self) -> str:
         return "; ".join(map(str, self.all))
 
     def state_of(self, timeline: Timeline) -> str:
-        """Return `current`, `ancestor` (of the current one), `abandoned`, `stray` or `ambiguous`."""
+        """Return `current`, `ancestor` (of the current one), `abandoned`, `stray`, `unconfirmed` or `ambiguous`."""
         if timeline not in self._of_primary:
             return "stray"
         if self.current is None:
-            return "ambiguous"
+            return "unconfirmed" if timeline is self.unconfirmed else "ambiguous"
         if timeline is self.current:
             return "current"
         return "ancestor" if timeline.name in self.current.ancestors else "abandoned"
@@ -98,6 +104,13 @@ class Timelines:
                 raise self.refusal(at, f"timeline {name} has no state of that time, which falls between two timelines")
             return chosen
         if at is None:
+            if self.unconfirmed:
+                cause = f"timeline {self.unconfirmed.name} is of another replica set than the earlier backups: {self}"
+                hint = (
+                    "Name a time, or the timeline with `tiering restore --timeline`. If that server has replaced the "
+                    "primary, run `tiering backup mongodb --primary`."
+                )
+                raise NotFound("restore", f"{self.subject} to latest", cause, hint)
             if self.current is None:
                 raise self.refusal(at, "two timelines were archived at the same time, and either may be the primary's")
             return self.current
@@ -138,7 +151,7 @@ class Timelines:
 
     def refusal(self, target: object, cause: str) -> NotFound:
         """Build the error for a target that needs the operator's choice."""
-        text = _text(target) if isinstance(target, datetime) else target or "latest"
+        text = time_text(target) if isinstance(target, datetime) else target or "latest"
         hint = "Choose a target that one timeline covers, or name the timeline with --timeline."
         return NotFound("restore", f"{self.subject} to {text}", f"{cause}: {self}", hint)
 
@@ -173,5 +186,6 @@ class Timelines:
         return [after] if after.is_promotion and after.continues and after.parent == before.name else []
 
 
-def _text(at: datetime) -> str:
+def time_text(at: datetime) -> str:
+    """Format a time so that `--to` accepts it."""
     return f"{at.astimezone(UTC):%Y-%m-%dT%H:%M:%S.%f}Z"

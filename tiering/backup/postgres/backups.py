@@ -15,21 +15,24 @@ from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.interface import Details, Restored, RestoreRequest, StoreBackups, move_aside
+from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.timelines import EARLIEST, Timelines
 from tiering.backup.plan.wal import Target, TargetKind, choose_path, ended_at, parse_target, refuse_early, usable_bases
-from tiering.backup.postgres.restore import Purpose, RestoredDirectory, check_reached, restore, scan_of, verify_backup
+from tiering.backup.postgres.clusters import choose_cluster, has_several_clusters, scan_of, survey_clusters
+from tiering.backup.postgres.restore import Purpose, RestoredDirectory, check_reached, restore, verify_backup
 from tiering.backup.postgres.take import backup as take_backup
 from tiering.backup.postgres.timelines import survey
 from tiering.backup.postgres.wal.archive import LogArchive, histories, inspect_archive, segment_bytes_of
 from tiering.backup.postgres.wal.scan import Scan
 from tiering.backup.postgres.wal.watch import check_wal_archive
+from tiering.backup.primary import confirm_primary, find_primary
 from tiering.backup.stores.postgres.inspect import UNCHECKED_MAX, Findings, inspect
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
-from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal import WalServer, WalStream
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.errors import BadArgument, HeldError, NotFound, VerificationError
-from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, lsn_number, lsn_text
+from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName, lsn_number, lsn_text
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.model.text import plural
 from tiering.settings import Settings
@@ -102,9 +105,10 @@ class PostgresBackups(StoreBackups):
         purpose = Purpose.SIDE_COPY if request.is_side_copy else Purpose.PRIMARY
         restored = restore(
             self.catalogue, parse_target(request.to, timeline=self._number()), Path(request.into), self.source,
-            _tools(), purpose=purpose, backup_id=request.backup_id, progress=request.progress,
+            _tools(), purpose=purpose, incarnation=self.cluster, backup_id=request.backup_id,
+            progress=request.progress,
         )  # fmt: skip
-        return _summary(restored)
+        return self._summary(restored)
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> str:
@@ -115,10 +119,11 @@ class PostgresBackups(StoreBackups):
             raise HeldError("recover", place, occupant, hint)
         restored = restore(
             self.catalogue, Target(TargetKind.TIME, at, timeline=self._number()), Path(place), self.source, _tools(),
-            purpose=Purpose.PRIMARY, vacate=(lambda: remarks.append(move_aside(Path(place)))) if occupant else None,
+            purpose=Purpose.PRIMARY, incarnation=self.choose_cluster(at),
+            vacate=(lambda: remarks.append(move_aside(Path(place)))) if occupant else None,
         )  # fmt: skip
         mark_as_replacement(restored.directory)
-        return _summary(restored) + "".join(remarks)
+        return self._summary(restored) + "".join(remarks)
 
     @override
     def occupant(self, place: str) -> str:
@@ -135,7 +140,8 @@ class PostgresBackups(StoreBackups):
     def restore_to_scratch(self, at: datetime) -> Iterator[Restored]:
         scratch = self._scratch()
         with scratch.directory() as private:
-            done = restore(self.catalogue, Target(TargetKind.TIME, at), private / "data", self.source, _tools())
+            target, cluster = Target(TargetKind.TIME, at), self._followed_cluster()
+            done = restore(self.catalogue, target, private / "data", self.source, _tools(), incarnation=cluster)
             base = done.moment.links[-1]
             with scratch.start(done.directory, *_login_of(base)) as server:
                 check_reached(done, server)
@@ -164,7 +170,7 @@ class PostgresBackups(StoreBackups):
     @override
     def window(self) -> Window:
         """The window spans from the end of the oldest backup to the last archived commit or backup."""
-        with self._scan() as scan:
+        with self._scan(self.choose_cluster(None)) as scan:
             timelines = survey(scan)
             followed = timelines.named(str(self._number())) if self.timeline else timelines.current
             last = followed or max(timelines.all, key=lambda timeline: timeline.ends_at, default=None)
@@ -186,16 +192,38 @@ class PostgresBackups(StoreBackups):
 
     @override
     def timelines(self) -> Timelines:
-        with self._scan() as scan:
+        with self._scan(self._followed_cluster()) as scan:
             return survey(scan)
+
+    @override
+    def newest(self, at: datetime | None = None) -> CatalogueEntry:
+        usable, cluster = self.catalogue.usable(self.store, self.source, at), self._followed_cluster()
+        if own := [entry for entry in usable if entry.backup.incarnation == cluster]:
+            return own[-1]
+        raise NotFound("find", self.subject, f"cluster {cluster} has no usable backup", "`tiering backups` lists them.")
+
+    @override
+    def clusters(self) -> ArchivedClusters | None:
+        if not has_several_clusters(self.catalogue, self.source):
+            return None
+        with self._scratch().directory() as near:
+            return survey_clusters(self.catalogue, self.source, _tools(), near)
+
+    @override
+    def choose_cluster(self, at: datetime | None) -> str:
+        with self._scratch().directory() as near:
+            tools, named = _tools(), self.cluster
+            return choose_cluster(self.catalogue, self.source, tools, near, at, named=named, must_be_confirmed=True)
 
     @override
     def make_primary(self, url: SecretStr) -> None:
         WalServer(url).end_isolation()
+        with closing(WalStream(url, "tiering backup")) as stream:
+            confirm_primary(self.catalogue, self.store, self.source, stream.identify().system_id)
 
     @override
     def find_gaps(self, newest: Backup) -> list[str]:
-        where = (self.source, newest.incarnation)
+        where = (self.source, self._followed_cluster() or newest.incarnation)
         try:
             stored = histories(self.catalogue, *where)
             path = choose_path(self.catalogue.covered(self.store, *where), stored, self._number())
@@ -221,10 +249,21 @@ class PostgresBackups(StoreBackups):
         return int(self.timeline or 0)
 
     @contextmanager
-    def _scan(self) -> Iterator[Scan]:
-        scratch = self._scratch()
-        with scratch.directory() as near, scan_of(self.catalogue, self.source, PgTools(scratch.bin), near) as scan:
+    def _scan(self, cluster: str) -> Iterator[Scan]:
+        with self._scratch().directory() as near, scan_of(self.catalogue, self.source, _tools(), near, cluster) as scan:
             yield scan
+
+    def _followed_cluster(self) -> str:
+        return self.cluster or find_primary(self.catalogue, self.store, self.source)
+
+    def _summary(self, restored: RestoredDirectory) -> str:
+        remarks = [f"the tablespace at {location} is restored in pg_tblspc" for location in restored.tablespaces]
+        if has_several_clusters(self.catalogue, self.source):
+            backup = restored.moment.links[-1]
+            version = int(str(backup.facts["server_version"])) // 10_000
+            remarks.append(f"this is cluster {backup.incarnation}, of PostgreSQL {version}")
+        start = f"Start PostgreSQL on {restored.directory}: it opens only after it has reached this target"
+        return f"{'; '.join([str(restored.moment), *remarks])}. {start}"
 
     def _scratch(self) -> LocalScratchPostgres:
         return LocalScratchPostgres(self.scratch_dir, find_programs)
@@ -244,12 +283,6 @@ def _inspect(url: SecretStr) -> Findings:
         listed = "; ".join(skipped[:UNCHECKED_MAX])
         log.warning("%s could not be checked on this machine: %s", plural(len(skipped), "relation"), listed)
     return findings
-
-
-def _summary(restored: RestoredDirectory) -> str:
-    start = f"Start PostgreSQL on {restored.directory}: it opens only after it has reached this target"
-    moved = "".join(f"; the tablespace at {location} is restored in pg_tblspc" for location in restored.tablespaces)
-    return f"{restored.moment}{moved}. {start}"
 
 
 def _connect(restored: Restored, database: str) -> closing[Postgres]:

@@ -22,8 +22,8 @@ from pathlib import Path
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.plan import wal
 from tiering.backup.plan.wal import Target, TargetKind
+from tiering.backup.postgres.clusters import choose_cluster, scan_of
 from tiering.backup.postgres.timelines import reserve, survey
-from tiering.backup.postgres.wal.archive import LogArchive, segment_bytes_of
 from tiering.backup.postgres.wal.scan import Commit, Scan
 from tiering.backup.stores.postgres.base_tar import unpack
 from tiering.backup.stores.postgres.inspect import reached
@@ -99,7 +99,7 @@ def restore(
     """Build a data directory that recovers to `target`. No server is started.
 
     `into` must be empty or new, on a file system with space for the whole backup chain. `incarnation` defaults to the
-    system that was backed up last, and `backup_id` to the newest backup that ends before the target. `vacate`
+    cluster of `backup_id` or of the target, and `backup_id` to the newest backup that ends before the target. `vacate`
     is called to empty `into`, once the target is known to be reachable.
 
     Raises:
@@ -113,6 +113,11 @@ def restore(
     if vacate is None and into.exists() and (not into.is_dir() or any(into.iterdir())):
         raise AlreadyExists("restore", str(into), "it is not an empty directory", "Choose an empty or new directory.")
     into.parent.mkdir(parents=True, exist_ok=True)
+    if backup_id is not None and not incarnation:
+        backups = [entry.backup for entry in catalogue.entries(StoreName.POSTGRESQL, source)]
+        incarnation = next((backup.incarnation for backup in backups if backup.backup_id == backup_id), None)
+    with _raising_store_full(into):
+        incarnation = choose_cluster(catalogue, source, tools, into.parent, target.at, named=incarnation or "")
     with (
         _raising_store_full(into),
         scan_of(catalogue, source, tools, into.parent, incarnation) as whole,
@@ -172,7 +177,7 @@ def resolve(
         bases = [base for base in bases if base.backup_id == backup_id]
         if not bases:
             hint = "`tiering backups` shows the usable ones."
-            raise NotFound("restore", backup_id, "no usable backup has this id on this timeline", hint)
+            raise NotFound("restore", backup_id, "no usable backup has this id on this timeline and cluster", hint)
     for base in wal.bases_before(bases, target):
         reach = scan.archive.covered_until(lsn_number(base.begins))
         complete_at = max(wal.ended_at(other) for other in bases if other is base or lsn_number(other.ends) <= reach)
@@ -182,35 +187,6 @@ def resolve(
             timeline = next(wal_range.timeline for wal_range in path if boundary.stop < wal_range.ends)
             return ResolvedTarget(links, timeline, boundary.stop, boundary.beyond, boundary.included, boundary.excluded)
     raise wal.refuse_early(bases, target)
-
-
-@contextmanager
-def scan_of(
-    catalogue: Catalogue, source: str, tools: PgTools, near: Path, incarnation: str | None = None
-) -> Iterator[Scan]:
-    """Open a source's archived WAL for searching. The fetched segments are deleted on exit.
-
-    Raises:
-        NotFound: the source has no backup.
-    """
-    newest = newest_of(catalogue, source, incarnation)
-    tools = tools.of_version(int(str(newest.facts["server_version"])), f"postgresql/{source}")
-    archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes_of(newest))
-    with tempfile.TemporaryDirectory(prefix=".tiering-log-", dir=near) as private:
-        yield Scan(archive, tools, Path(private), newest.incarnation)
-
-
-def newest_of(catalogue: Catalogue, source: str, incarnation: str | None = None) -> Backup:
-    """Return a source's newest readable backup, which identifies the system; raise NotFound if there is none."""
-    entries = [
-        entry.backup
-        for entry in catalogue.entries(StoreName.POSTGRESQL, source)
-        if incarnation in (None, entry.backup.incarnation) and entry.backup.facts
-    ]
-    if not entries:
-        hint = "Check that this is the right bucket, or take a backup: `tiering backup postgresql`."
-        raise NotFound("restore", f"postgresql/{source}", "there is no readable backup", hint)
-    return entries[-1]
 
 
 def verify_backup(catalogue: Catalogue, backup: Backup) -> None:

@@ -64,13 +64,16 @@ def can_create(path: Path) -> bool:
     return not path.is_file() and path.parent.is_dir() and os.access(path.parent, os.W_OK)
 
 
-def read_saved(catalogue: Catalogue, target: datetime | None) -> Saved:
+def read_saved(catalogue: Catalogue, target: datetime | None, cutoff: datetime | None = None) -> Saved:
     """Read the files as of the target. `.env` is the newest one, because applications have the newest passwords.
+
+    Without a target, a baseline after `cutoff` is not used.
 
     Raises:
         NotFound: neither the backups nor this machine have a policy file.
     """
-    snapshots, at = catalogue.backups(StoreName.CONFIGURATION, "main"), target or datetime.max.replace(tzinfo=UTC)
+    snapshots = catalogue.backups(StoreName.CONFIGURATION, "main")
+    at = target or cutoff or datetime.max.replace(tzinfo=UTC)
     files, env, saved_at = dict[str, bytes](), b"", datetime.min.replace(tzinfo=UTC)
     if snapshots:
         chosen = [one for one in snapshots if one.began_at <= at][-1:] or snapshots[:1]

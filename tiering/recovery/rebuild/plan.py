@@ -68,6 +68,8 @@ class Plan:
         names: the names of the databases and buckets, by the keys of `Baseline.site`.
         lost_buckets: the roles of the buckets to fill. A bucket of an external object store may have survived.
         notes: what will not be restored, and why.
+        cluster: the PostgreSQL cluster's system identifier, if the vault has several.
+        cutoff: later backups of the other stores belong to another cluster; None if there are none.
     """
 
     target: datetime | None
@@ -76,6 +78,8 @@ class Plan:
     names: Mapping[str, str]
     lost_buckets: tuple[str, ...]
     notes: tuple[str, ...]
+    cluster: str = ""
+    cutoff: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from tiering.backup.catalogue import Progress, open_catalogue
 from tiering.backup.interface import LATEST, RestoreRequest
 from tiering.backup.mongo.restore import reach_of
 from tiering.backup.postgres.wal.stream import Receiver
+from tiering.backup.primary import confirm_primary
 from tiering.backup.sources import sources_of
 from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services, restored
 from tiering.embedded.needs import OPTIONAL_SERVICES
@@ -82,10 +83,11 @@ class _Journal:
         return None if saved is None else TypeAdapter(_Journal).validate_python(saved)
 
 
-def open_machine(directory: Path, report: Report, timeline: int | None = None) -> Machine:
+def open_machine(directory: Path, report: Report, timeline: int | None = None, cluster: str = "") -> Machine:
     """Read the recovery kit from the settings; raise SettingsError if it is incomplete."""
     kit = load_recovery_settings()
-    return Machine(directory.resolve(), kit, open_catalogue(kit), find_given_services(directory), report, timeline)
+    given = find_given_services(directory)
+    return Machine(directory.resolve(), kit, open_catalogue(kit), given, report, timeline, cluster)
 
 
 def plan_rebuild(machine: Machine, target: datetime | None) -> Plan:
@@ -98,14 +100,20 @@ def plan_rebuild(machine: Machine, target: datetime | None) -> Plan:
     journal = _Journal.load(machine.directory)
     if journal is None:
         require_empty(machine.directory, machine.given)
-    elif (journal.plan.target, journal.plan.timeline) == (target, machine.timeline):
+    elif _is_same_request(journal.plan, machine, target):
         return journal.plan
     elif (machine.directory / "postgres").exists():
         earlier = journal.plan.target.isoformat() if journal.plan.target else LATEST
         earlier += f" --timeline {journal.plan.timeline}" if journal.plan.timeline else ""
+        earlier += f" --cluster {journal.plan.cluster}" if journal.plan.cluster else ""
         hint = f"Continue it with --to {earlier}, or run `tiering down` and begin again in an empty directory."
         raise errors.BadArgument("rebuild in", str(machine.directory), f"a rebuild to {earlier} is unfinished", hint)
     return make_plan(machine, target)
+
+
+def _is_same_request(plan: Plan, machine: Machine, target: datetime | None) -> bool:
+    is_same_cluster = not plan.cluster or machine.cluster in ("", plan.cluster)
+    return is_same_cluster and (plan.target, plan.timeline) == (target, machine.timeline)
 
 
 def rebuild(
@@ -115,6 +123,7 @@ def rebuild(
 
     `start` starts the platform. It is called last, so no scheduled or overdue flow runs before the reconcile.
     """
+    machine = replace(machine, cluster=plan.cluster, cutoff=plan.cutoff)
     machine.directory.mkdir(parents=True, exist_ok=True)
     with State(machine.directory).locked("rebuild.lock"):
         journal = _Journal.load(machine.directory)
@@ -172,7 +181,7 @@ class _Run:
 
     def _restore_configuration(self) -> None:
         machine, plan = self.machine, self.journal.plan
-        saved = configuration.read_saved(machine.catalogue, plan.target)
+        saved = configuration.read_saved(machine.restorable, plan.target, plan.cutoff)
         configuration.restore_logins(self.stack.state, saved, plan, machine.kit)
         files = configuration.restore_files(saved)
         configuration.restore_env(saved, plan, machine.kit, machine.given)
@@ -194,7 +203,7 @@ class _Run:
         match step.store:
             case StoreName.LAKE:
                 progress = self._progress(step.name)
-                return lake.restore(self.machine.catalogue, settings, self.journal.plan, step, progress)
+                return lake.restore(self.machine.restorable, settings, self.journal.plan, step, progress)
             case StoreName.APPLICATION_DATA if backups.occupant(step.destination):
                 return "by the interrupted run"  # it was empty, and is filled by one rename
             case StoreName.APPLICATION_DATA:
@@ -230,7 +239,7 @@ class _Run:
         machine, now = self.machine, datetime.now(UTC)
         machine.report("reconcile", "comparing the ledger with the other stores")
         with live.opened(settings) as stores:
-            if locked := lake.lock_by_policy(stores, machine.catalogue, self.journal.plan, now):
+            if locked := lake.lock_by_policy(stores, machine.restorable, self.journal.plan, now):
                 machine.report("lake", f"locked {plural(locked, 'object')} by the policy: the backup records no locks")
             self.journal.reconciled = reconciled = live.resume(stores, now, actor, erase_again)
         self.journal.save(machine.directory)
@@ -255,6 +264,9 @@ class _Run:
     def back_up(self, settings: Settings) -> None:
         """Take a full backup of every store, because a restore starts a new history. A failure is only recorded."""
         catalogue = open_catalogue(settings)
+        if self.machine.cluster:
+            with self._recording_problem():
+                confirm_primary(catalogue, StoreName.POSTGRESQL, "main", self.machine.cluster)
         for store in (rules.store for rules in backup.strategy_of(settings).stores):
             for source in sources_of(settings, store):
                 name = str(store) if source == "main" else f"{store}/{source}"

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 from pathlib import Path
 from typing import cast
 
@@ -30,7 +31,8 @@ from tiering.embedded.state import State
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.policy.usage import MONGODB, stores_named
 from tiering.recovery.rebuild import configuration
-from tiering.recovery.rebuild.plan import Plan, Step, choose_point, current_sources, find_logins, in_order
+from tiering.recovery.rebuild.earlier import EarlierCatalogue, find_cutoff
+from tiering.recovery.rebuild.plan import Plan, Step, as_text, choose_point, current_sources, find_logins, in_order
 from tiering.settings import ENV_FILE, RecoverySettings, load_url
 from tiering.stores.mongo.server.connection import places_of
 
@@ -52,6 +54,7 @@ class Machine:
         kit: the backup location and key.
         given: the external services, whose URLs are set in the environment.
         timeline: the PostgreSQL timeline to follow; by default the one that the primary was on at the target.
+        cluster, cutoff: as in `Plan`.
     """
 
     directory: Path
@@ -60,12 +63,20 @@ class Machine:
     given: Collection[str]
     report: Report
     timeline: int | None = None
+    cluster: str = ""
+    cutoff: datetime | None = None
+
+    @cached_property
+    def restorable(self) -> Catalogue:
+        """The part of the catalogue that belongs to the installation being rebuilt."""
+        return EarlierCatalogue(self.catalogue.vault, cutoff=self.cutoff) if self.cutoff else self.catalogue
 
     def backups(self, store: StoreName, source: str = "main") -> StoreBackups:
         """Return the backups of one source."""
-        backups = backups_of(self.catalogue, store, source, self.kit.scratch_dir)
-        is_chosen = self.timeline and store is StoreName.POSTGRESQL
-        return replace(backups, timeline=str(self.timeline)) if is_chosen else backups
+        backups = backups_of(self.restorable, store, source, self.kit.scratch_dir)
+        if store is StoreName.POSTGRESQL:
+            return replace(backups, timeline=str(self.timeline or ""), cluster=self.cluster)
+        return backups
 
 
 def require_empty(directory: Path, given: Collection[str]) -> None:
@@ -94,16 +105,18 @@ def make_plan(machine: Machine, target: datetime | None) -> Plan:
     """Choose each store's recovery point and destination. PostgreSQL's programs are installed to read the WAL.
 
     Raises:
-        NotFound: there is no backup of PostgreSQL, or no policy file.
+        NotFound: there is no backup of PostgreSQL or no policy file, or the operator has to name the cluster.
         BadArgument: PostgreSQL or MongoDB cannot reach the target.
         Unsupported: the embedded servers cannot take the backups.
         HeldError: the old installation is still archiving, or an external server is not empty.
     """
-    sources = {store: current_sources(_newest_ids(machine.catalogue, store)) for store in StoreName}
-    _check_postgres(machine, sources[StoreName.POSTGRESQL])
+    machine = _choose_postgres(machine, target)
+    sources = {store: current_sources(_newest_ids(machine.restorable, store)) for store in StoreName}
     _require_abandoned(machine)
-    saved = configuration.read_saved(machine.catalogue, target)
+    saved = configuration.read_saved(machine.restorable, target, machine.cutoff)
     steps, notes = [], []
+    if machine.cutoff:
+        notes.append(f"the backups after {as_text(machine.cutoff)} are not used: they belong to another cluster")
     for store, source in [(one, source) for one in StoreName for source in sources[one]]:
         backups = machine.backups(store, source)
         try:
@@ -113,6 +126,8 @@ def make_plan(machine: Machine, target: datetime | None) -> Plan:
                 raise
             notes.append(f"{store} is not restored: {exc.cause}")
             continue
+        if target is None and store is StoreName.MONGODB and (timelines := backups.timelines()).unconfirmed:
+            timelines.choose(None)  # raises the error that lists them
         at = choose_point(window, target)
         if at is None and store in (StoreName.LAKE, StoreName.CONFIGURATION):
             at = window.begins  # a later inventory has the earlier objects too
@@ -128,7 +143,7 @@ def make_plan(machine: Machine, target: datetime | None) -> Plan:
     lost = _lost_buckets(machine, names, steps)
     kept = [names[f"{role}_bucket"] for role in ("lake", "files") if role not in lost]
     notes += [f"the bucket {bucket} has survived, and is used as it is" for bucket in kept]
-    return Plan(target, machine.timeline, in_order(steps), names, lost, tuple(notes))
+    return Plan(target, machine.timeline, in_order(steps), names, lost, tuple(notes), machine.cluster, machine.cutoff)
 
 
 def _may_use_mongodb(saved: configuration.Saved) -> bool:
@@ -142,21 +157,28 @@ def _newest_ids(catalogue: Catalogue, store: StoreName) -> dict[str, str]:
     return {source: backup_id for backup_id, source in ids if source != PLATFORM}
 
 
-def _check_postgres(machine: Machine, sources: list[str]) -> None:
+def _choose_postgres(machine: Machine, target: datetime | None) -> Machine:
+    """Choose the cluster to restore, and check that the embedded server can run it."""
+    sources = current_sources(_newest_ids(machine.catalogue, StoreName.POSTGRESQL))
     if not sources:
         hint = "Check TIERING_BACKUP_DIR, or TIERING_BACKUP_S3_URL and TIERING_BACKUP_BUCKET."
         raise errors.NotFound("rebuild", "PostgreSQL", "the backup location has no backup of it", hint)
     if sources != ["main"]:
         cause = "the backups are of two servers, and the embedded stack has one"
         raise errors.Unsupported("rebuild", "PostgreSQL", cause, _OWN_SERVERS)
-    facts = machine.backups(StoreName.POSTGRESQL).newest().backup.facts
     state = State(machine.directory)  # the other programs are downloaded once it is known that they are needed
     program = choose_program(state, "postgres", machine.report, may_download=True, unused=OPTIONAL_SERVICES)
+    backups = machine.backups(StoreName.POSTGRESQL)
+    cluster = backups.choose_cluster(target)
+    if clusters := backups.clusters():
+        machine = replace(machine, cluster=cluster, cutoff=find_cutoff(clusters, cluster))
+    facts = machine.backups(StoreName.POSTGRESQL).newest().backup.facts
     major = int(str(facts["server_version"])) // 10_000
     if (facts["superuser"], major) != (USER, program.version[0]):
         cause = f"the backup is of PostgreSQL {major} with the superuser {facts['superuser']}"
         cause += f", and the embedded server is {program} with the superuser {USER}"
         raise errors.Unsupported("rebuild", "PostgreSQL", cause, _OWN_SERVERS)
+    return machine
 
 
 def _require_abandoned(machine: Machine) -> None:

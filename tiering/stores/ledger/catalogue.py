@@ -8,7 +8,7 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.model.backup import CatalogueEntry
+from tiering.model.backup import CLOCK_AHEAD_MAX, CatalogueEntry
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
 _COLUMNS = """backup_id, store, source, kind, parent_id, incarnation, began_at, ended_at, begins, ends, state,
@@ -35,12 +35,16 @@ def mirror(database: Postgres, entries: Sequence[CatalogueEntry]) -> None:
 
 
 def newest(connection: Connection, *, proven: bool = False) -> dict[tuple[str, str], datetime]:
-    """Return (store, source) → start time of the newest backup that did not fail, or of the newest PROVEN one."""
+    """Return (store, source) → start time of the newest backup that did not fail, or of the newest PROVEN one.
+
+    A backup that is dated in the future is left out: it would hide that no backup is taken any more.
+    """
     rows = fetch(
         connection,
         """SELECT store, source, max(began_at) FROM tiering.backup
-           WHERE CASE WHEN %s THEN state = 'PROVEN' ELSE state <> 'FAILED' END GROUP BY store, source""",
-        (proven,),
+           WHERE CASE WHEN %s THEN state = 'PROVEN' ELSE state <> 'FAILED' END AND began_at <= now() + %s
+           GROUP BY store, source""",
+        (proven, CLOCK_AHEAD_MAX),
     )
     return {(store, source): began for store, source, began in rows}
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan import wal
 from tiering.backup.plan.wal import WalRange
+from tiering.backup.primary import find_primary
 from tiering.backup.stores.postgres.wal import check_segment_bytes
 from tiering.errors import AlreadyExists, KeyMissing, NotFound, PermanentError
 from tiering.model.backup import Backup, LogRange, StoreName, lsn_number, lsn_text
@@ -21,6 +22,7 @@ from tiering.model.backup import Backup, LogRange, StoreName, lsn_number, lsn_te
 STORE = StoreName.POSTGRESQL
 SMALL_COUNT_MAX = 120
 _READERS = 8
+_TAKE_BACKUP = "Check that this is the right bucket, or take a backup: `tiering backup postgresql`."
 NEW_TIMELINE = (
     "If this server is the primary, give it a new timeline: stop it, create standby.signal in its data directory, "
     "start it, and run `pg_ctl promote`."
@@ -234,6 +236,21 @@ def inspect_archive(catalogue: Catalogue, source: str, incarnation: str, path: S
 
 def _histories(source: str, incarnation: str) -> str:
     return f"history/{STORE}/{source}/{incarnation}/"
+
+
+def readable_backups(catalogue: Catalogue, source: str) -> list[Backup]:
+    """Return a source's backups whose records can be read, oldest first; raise NotFound if there is none."""
+    if backups := [entry.backup for entry in catalogue.entries(STORE, source) if entry.backup.facts]:
+        return backups
+    raise NotFound("restore", f"{STORE}/{source}", "there is no readable backup", _TAKE_BACKUP)
+
+
+def newest_of(catalogue: Catalogue, source: str, incarnation: str | None = None) -> Backup:
+    """Return the newest readable backup of a cluster, by default the primary's; raise NotFound if there is none."""
+    system_id = incarnation or find_primary(catalogue, STORE, source)
+    if own := [backup for backup in readable_backups(catalogue, source) if backup.incarnation == system_id]:
+        return own[-1]
+    raise NotFound("restore", f"{STORE}/{source}", f"there is no readable backup of cluster {system_id}", _TAKE_BACKUP)
 
 
 def segment_bytes_of(backup: Backup) -> int:

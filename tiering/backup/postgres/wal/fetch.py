@@ -13,11 +13,17 @@ from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import END, WalRange, covered_until
-from tiering.backup.postgres.wal.archive import RESERVED_HISTORY, LogArchive, histories, segment_bytes_of, write_private
+from tiering.backup.postgres.wal.archive import (
+    RESERVED_HISTORY,
+    LogArchive,
+    histories,
+    newest_of,
+    segment_bytes_of,
+    write_private,
+)
 from tiering.backup.stores.postgres.tablespaces import find_tablespaces, is_used_by_another
-from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, parse_segment_name
+from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, parse_segment_name, read_system_id
 from tiering.errors import NotFound, PermanentError, TransientError
-from tiering.model.backup import StoreName
 
 ABORT_RECOVERY = 200
 ATTEMPTS = 5
@@ -39,10 +45,10 @@ def fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
 
 
 def _fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
-    entries = [entry.backup for entry in catalogue.entries(StoreName.POSTGRESQL, source) if entry.backup.facts]
-    if not entries:
-        raise NotFound("fetch", name, f"there is no backup of {source}", "Check the bucket and the source name.")
-    newest = entries[-1]
+    data_directory, system_id = path.parent.parent, None
+    with suppress(NotFound):  # outside a data directory, the primary's cluster is meant
+        system_id = read_system_id(data_directory)
+    newest = newest_of(catalogue, source, system_id)
     segment_bytes = segment_bytes_of(newest)
     if history := HISTORY_NAME.fullmatch(name):
         stored, timeline = histories(catalogue, source, newest.incarnation), int(history[1], 16)
@@ -63,7 +69,7 @@ def _fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
     data = _assemble(archive, begins)
     for record in find_tablespaces(data, lambda: _assemble(archive, begins + segment_bytes)):
         # The WAL is not redirected as in a restore: a standby mixes these segments with those that it streams.
-        if is_used_by_another(record, path.parent.parent):
+        if is_used_by_another(record, data_directory):
             cause = f"it creates tablespace {record.oid} in {record.location}, which another server uses"
             hint = "Use `tiering restore`, which keeps tablespaces inside the data directory, or another machine."
             raise PermanentError("fetch", name, cause, hint)

@@ -1,0 +1,57 @@
+"""What retention remembers about the clock from one run to the next, in the names of empty objects.
+
+clock/<store>/<source>/expired-<time>                   the last run that expired something
+clock/<store>/<source>/future-<furthest date>-<time>    a run that found dates in the future
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from tiering.backup.plan.timelines import EARLIEST
+from tiering.backup.vault.encrypted import Vault
+from tiering.errors import AlreadyExists
+from tiering.model.backup import CLOCK_AHEAD_MAX, StoreName
+
+_NAME_TIME = "%Y%m%dT%H%M%S.%fZ"
+
+
+@dataclass(frozen=True)
+class ClockRecords:
+    """The records of one source."""
+
+    vault: Vault
+    store: StoreName
+    source: str
+
+    def last_expiry(self, now: datetime) -> datetime:
+        """Return when retention last expired something. A run with a clock that was ahead does not count."""
+        return max((at for (at,) in self._read("expired").values() if at <= now), default=EARLIEST)
+
+    def record_expiry(self, now: datetime) -> list[str]:
+        """Record that retention is about to expire something, and return the names of the outdated records."""
+        self._write("expired", now)
+        return [name for name, (at,) in self._read("expired").items() if at != now]
+
+    def future_dates(self) -> dict[datetime, datetime]:
+        """Map the furthest date that each run has found in the future to the time of that run."""
+        return {furthest: noticed_at for furthest, noticed_at in self._read("future").values()}
+
+    def record_future(self, furthest: datetime, now: datetime) -> None:
+        """Record the latest date of a backup or range, if it is in the future and no earlier run has seen it."""
+        if furthest - now > CLOCK_AHEAD_MAX and all(known < furthest for known in self.future_dates()):
+            self._write("future", furthest, now)
+
+    def _read(self, kind: str) -> dict[str, list[datetime]]:
+        prefix = self._prefix(kind)
+        texts = {stat.key: stat.key.removeprefix(prefix).split("-") for stat in self.vault.names(prefix)}
+        return {name: [datetime.strptime(at, _NAME_TIME).replace(tzinfo=UTC) for at in texts[name]] for name in texts}
+
+    def _write(self, kind: str, *times: datetime) -> None:
+        with suppress(AlreadyExists):
+            self.vault.put(self._prefix(kind) + "-".join(f"{at.astimezone(UTC):{_NAME_TIME}}" for at in times), b"")
+
+    def _prefix(self, kind: str) -> str:
+        return f"clock/{self.store}/{self.source}/{kind}-"

@@ -1,0 +1,66 @@
+"""Detect a wrong clock from the times of backups and archived ranges, so that retention does not act on it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+from itertools import pairwise
+
+from tiering.backup.plan import wal
+from tiering.model.backup import CLOCK_AHEAD_MAX, CatalogueEntry, LogRange
+
+SILENCE_MAX = timedelta(days=3)
+"""Every store is backed up at least daily, so a longer time without a backup is an outage or a jump of the clock."""
+
+
+def doubt_clock(
+    entries: Sequence[CatalogueEntry], logs: Sequence[LogRange], now: datetime, longest: timedelta, since: datetime
+) -> str:
+    """Return why the clock may be ahead, or "".
+
+    `longest` is the longest retention period. A silence that ended before `since` is ignored: expiry leaves some too.
+    """
+    if not entries:
+        return ""
+    moments = sorted(times_of(entries, logs))
+    if now - moments[-1] > CLOCK_AHEAD_MAX:
+        return f"the newest backup is from {_text(moments[-1])}: either none was taken since, or the clock is wrong"
+    newest = max((entry.backup for entry in entries), key=lambda backup: backup.ended_at)
+    if newest.ended_at - wal.ended_at(newest) > CLOCK_AHEAD_MAX:
+        return f"the clock is wrong: the database's was at {_text(wal.ended_at(newest))} when {newest.backup_id} ended"
+    # A backup that was taken after the jump agrees with the wrong clock, but leaves a silence before it.
+    for before, after in reversed(list(pairwise(moments))):
+        resumes_at = after + min(after - before, longest)
+        if after - before > SILENCE_MAX and since < after and now < resumes_at:
+            silence = f"nothing was stored from {_text(before)} to {_text(after)}"
+            return f"{silence}, so the clock may have jumped; retention resumes on {_text(resumes_at)}"
+    return ""
+
+
+def times_of(entries: Sequence[CatalogueEntry], logs: Sequence[LogRange]) -> list[datetime]:
+    """Return the times from which retention counts the age of these backups and ranges."""
+    return [entry.backup.ended_at for entry in entries] + [log.stored_at for log in logs]
+
+
+def redate(
+    entries: Sequence[CatalogueEntry], logs: Sequence[LogRange], now: datetime, noticed: Mapping[datetime, datetime]
+) -> tuple[list[CatalogueEntry], list[LogRange]]:
+    """Date what is in the future to when that was first noticed, because it cannot have been stored later.
+
+    `noticed` maps the furthest date that an earlier run has seen to the time of that run.
+    """
+
+    def corrected(at: datetime) -> datetime:
+        if at - now <= CLOCK_AHEAD_MAX:
+            return at
+        return min([now, *(noticed_at for furthest, noticed_at in noticed.items() if at <= furthest)])
+
+    return (
+        [replace(entry, backup=replace(entry.backup, ended_at=corrected(entry.backup.ended_at))) for entry in entries],
+        [replace(log, stored_at=corrected(log.stored_at)) for log in logs],
+    )
+
+
+def _text(at: datetime) -> str:
+    return f"{at:%Y-%m-%d %H:%M}Z"

@@ -1,0 +1,117 @@
+"""Decide which cluster a restore uses when a source has backups of several.
+
+A new cluster may be the primary after pg_upgrade, a staging server, or an empty stack that was started after a loss.
+The archive cannot tell these apart, so `latest` stays on the primary's cluster until a person confirms another one.
+See decision 0070.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import cast
+
+from tiering.backup.plan.timelines import SETTLED_AFTER, time_text
+from tiering.errors import NotFound
+from tiering.model.backup import Backup, StoreName
+
+
+def clusters_by_incarnation(backups: Sequence[Backup]) -> dict[str, str]:
+    """Map each incarnation to its cluster, in the order of their first backups.
+
+    A PostgreSQL cluster is its system identifier. A MongoDB cluster is named after the timeline that the others descend
+    from. Backups that do not record their ancestry, such as those of a standalone MongoDB, belong to no cluster.
+    """
+    clusters: dict[str, str] = {}
+    for backup in backups:
+        if backup.store is StoreName.POSTGRESQL and backup.incarnation:
+            clusters[backup.incarnation] = backup.incarnation
+        elif backup.store is StoreName.MONGODB and "fork" in backup.facts:
+            parent = cast(Mapping[str, str], backup.facts["fork"]).get("parent", backup.incarnation)
+            clusters[backup.incarnation] = clusters.setdefault(parent, parent)
+    return clusters
+
+
+def primary_cluster(backups: Sequence[Backup], confirmed: str) -> str:
+    """Return the cluster of the `confirmed` incarnation if it has backups, or else that of the oldest backup."""
+    clusters = clusters_by_incarnation(backups)
+    return clusters.get(confirmed) or next(iter(clusters.values()), "")
+
+
+@dataclass(frozen=True, slots=True)
+class ArchivedCluster:
+    """A PostgreSQL cluster that has backups or WAL in the vault.
+
+    Attributes:
+        version: its major version; 0 if it has no readable backup.
+        begins_at, ends_at: its first and its last archived commit or backup.
+    """
+
+    system_id: str
+    version: int
+    begins_at: datetime
+    ends_at: datetime
+
+    def __str__(self) -> str:
+        product = f"PostgreSQL {self.version}" if self.version else "no backup"
+        return f"cluster {self.system_id} ({product}) covers {time_text(self.begins_at)} to {time_text(self.ends_at)}"
+
+
+class ArchivedClusters:
+    """The PostgreSQL clusters of one source. `primary` is the system identifier that `primary_cluster` returns."""
+
+    def __init__(self, subject: str, clusters: Sequence[ArchivedCluster], primary: str) -> None:
+        self.subject = subject
+        self.all = sorted(clusters, key=lambda cluster: cluster.begins_at)
+        self._primary = self.named(primary)
+
+    def __str__(self) -> str:
+        return "; ".join(map(str, self.all))
+
+    def state_of(self, cluster: ArchivedCluster) -> str:
+        """Return `primary`, `former` (it began earlier), `stray` (the primary outlasted it) or `unconfirmed`."""
+        primary = self._primary
+        if cluster == primary:
+            return "primary"
+        if cluster.ends_at < primary.begins_at:
+            return "former"
+        if primary.ends_at - cluster.ends_at <= min(SETTLED_AFTER, cluster.ends_at - cluster.begins_at):
+            return "unconfirmed"
+        return "former" if cluster.begins_at < primary.begins_at else "stray"
+
+    def choose(self, at: datetime | None, *, must_be_confirmed: bool = False) -> ArchivedCluster:
+        """Return the cluster to restore to a time, or to `latest` if that is None.
+
+        `must_be_confirmed` is for a restore that replaces production: the time alone does not select a newcomer.
+
+        Raises:
+            NotFound: the operator has to name the cluster.
+        """
+        if at is None:
+            if any(self.state_of(cluster) == "unconfirmed" for cluster in self.all):
+                raise self._refusal("latest", f"another cluster than {self._primary.system_id} was archived last")
+            return self._primary
+        covering = [cluster for cluster in self.all if cluster.begins_at <= at <= cluster.ends_at]
+        if self._primary in covering:
+            covering = [cluster for cluster in covering if self.state_of(cluster) != "stray"]
+        if len(covering) != 1:
+            raise self._refusal(time_text(at), f"{'more than one' if covering else 'no'} cluster covers that time")
+        if must_be_confirmed and self.state_of(covering[0]) in ("unconfirmed", "stray"):
+            raise self._refusal(time_text(at), "only a cluster that was never confirmed as the primary covers it")
+        return covering[0]
+
+    def named(self, system_id: str) -> ArchivedCluster:
+        """Return a cluster; raise NotFound if the vault has nothing of it."""
+        for cluster in self.all:
+            if cluster.system_id == system_id:
+                return cluster
+        cause = f"the vault has no cluster {system_id}: {self}"
+        raise NotFound("restore", self.subject, cause, "Name one of these with --cluster.")
+
+    def _refusal(self, target: str, cause: str) -> NotFound:
+        hint = (
+            "Name the cluster with --cluster. If a new cluster has replaced the primary, as after pg_upgrade, "
+            "run `tiering backup postgresql --primary` on it."
+        )
+        return NotFound("restore", f"{self.subject} to {target}", f"{cause}: {self}", hint)

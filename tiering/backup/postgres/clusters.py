@@ -1,0 +1,89 @@
+"""Describe the PostgreSQL clusters that a source has backups or WAL of, and choose the one to restore."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from pathlib import Path
+
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.plan import wal
+from tiering.backup.plan.clusters import ArchivedCluster, ArchivedClusters
+from tiering.backup.postgres.timelines import survey
+from tiering.backup.postgres.wal.archive import STORE, LogArchive, newest_of, readable_backups, segment_bytes_of
+from tiering.backup.postgres.wal.scan import Scan
+from tiering.backup.primary import find_primary
+from tiering.backup.stores.postgres.programs import PgTools
+from tiering.errors import SettingsError
+
+
+def choose_cluster(
+    catalogue: Catalogue, source: str, tools: PgTools, near: Path | None, at: datetime | None,
+    *, named: str = "", must_be_confirmed: bool = False,
+) -> str:  # fmt: skip
+    """Return the system identifier of the cluster to restore to a time, or to `latest` if that is None.
+
+    `named` is the operator's choice. No WAL is read if the vault has only one cluster.
+
+    Raises:
+        NotFound: there is no backup, or the operator has to name another cluster.
+    """
+    system_ids = _list_clusters(catalogue, source)
+    if named in system_ids:
+        return named
+    if len(system_ids) == 1 and not named:
+        return system_ids[0]
+    clusters = survey_clusters(catalogue, source, tools, near)
+    chosen = clusters.named(named) if named else clusters.choose(at, must_be_confirmed=must_be_confirmed)
+    return chosen.system_id
+
+
+def has_several_clusters(catalogue: Catalogue, source: str) -> bool:
+    """Return whether the vault has backups or WAL of more than one cluster; raise NotFound if it has no backup."""
+    return len(_list_clusters(catalogue, source)) > 1
+
+
+def survey_clusters(catalogue: Catalogue, source: str, tools: PgTools, near: Path | None) -> ArchivedClusters:
+    """Find the times that each cluster covers. WAL is fetched into a temporary directory in `near`."""
+    backups = [entry.backup for entry in catalogue.readable(STORE, source)]
+    clusters = []
+    for system_id in _list_clusters(catalogue, source):
+        own = [backup for backup in backups if backup.incarnation == system_id]
+        moments, version = [wal.ended_at(backup) for backup in own], 0
+        timelines = []
+        if own:
+            version = int(str(own[-1].facts["server_version"])) // 10_000
+            # The programs of a former major version may be uninstalled, which must not block the other clusters.
+            with suppress(SettingsError), scan_of(catalogue, source, tools, near, system_id) as scan:
+                timelines = survey(scan).all
+        if timelines:
+            moments += [timeline.ends_at for timeline in timelines]
+        else:
+            stored = [span.stored_at for span in catalogue.logs(STORE, source, system_id)]
+            moments += sorted(stored)[-1:] if own else stored
+        if moments:  # retention may have deleted its last WAL meanwhile
+            clusters.append(ArchivedCluster(system_id, version, min(moments), max(moments)))
+    return ArchivedClusters(f"{STORE}/{source}", clusters, find_primary(catalogue, STORE, source))
+
+
+@contextmanager
+def scan_of(
+    catalogue: Catalogue, source: str, tools: PgTools, near: Path | None, incarnation: str | None = None
+) -> Iterator[Scan]:
+    """Open a cluster's archived WAL for searching, by default the primary's. The fetched segments are deleted on exit.
+
+    Raises:
+        NotFound: the cluster has no backup.
+    """
+    newest = newest_of(catalogue, source, incarnation)
+    tools = tools.of_version(int(str(newest.facts["server_version"])), f"postgresql/{source}")
+    archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes_of(newest))
+    with tempfile.TemporaryDirectory(prefix=".tiering-log-", dir=near) as private:
+        yield Scan(archive, tools, Path(private), newest.incarnation)
+
+
+def _list_clusters(catalogue: Catalogue, source: str) -> list[str]:
+    backed_up = {backup.incarnation for backup in readable_backups(catalogue, source)}
+    return sorted(backed_up.union(catalogue.incarnations(STORE, source)))

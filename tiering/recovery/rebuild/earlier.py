@@ -1,0 +1,43 @@
+"""Hide from a rebuild what a later installation has stored, such as an empty stack that was started after the loss."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+
+from typing_extensions import override
+
+from tiering.backup.catalogue import Catalogue, Listed, began_at
+from tiering.backup.plan.clusters import ArchivedClusters
+from tiering.model.backup import LogRange, StoreName
+
+
+def find_cutoff(clusters: ArchivedClusters, system_id: str) -> datetime | None:
+    """Return the time up to which the other stores' backups belong with a cluster; None if it was archived last."""
+    chosen = clusters.named(system_id)
+    # The upper half of a system identifier is the time of initdb, before which that installation backed up nothing.
+    created = [int(cluster.system_id) >> 32 for cluster in clusters.all if cluster.ends_at > chosen.ends_at]
+    return max(chosen.ends_at, datetime.fromtimestamp(min(created) - 1, UTC)) if created else None
+
+
+@dataclass(frozen=True)
+class EarlierCatalogue(Catalogue):
+    """A catalogue without the backups that began after `cutoff`. PostgreSQL's are chosen by their cluster instead."""
+
+    cutoff: datetime = field(kw_only=True)
+
+    @override
+    def listed(self, store: StoreName | None = None, source: str | None = None) -> list[Listed]:
+        return [
+            listed
+            for listed in super().listed(store, source)
+            if listed.store is StoreName.POSTGRESQL or began_at(listed.backup_id) <= self.cutoff
+        ]
+
+    @override
+    def logs(self, store: StoreName, source: str, incarnation: str | None = None) -> list[LogRange]:
+        ranges = super().logs(store, source, incarnation)
+        if store is StoreName.POSTGRESQL:
+            return ranges
+        backed_up = {backup.incarnation for backup in self.backups(store, source)}
+        return [log for log in ranges if log.incarnation in backed_up]
