@@ -86,6 +86,12 @@ disaster_recovery:
           AS summary FROM live.market_bars
           WHERE symbol = (SELECT symbol FROM newest) AND ts > (SELECT ts - interval '7 days' FROM newest)
           GROUP BY symbol
+      - name: the newest index bar
+        store: postgresql
+        database: warm
+        min_rows: 1
+        query: SELECT format('%s on %s, close %s', symbol, ts::date, close) AS summary
+          FROM live.index_bars ORDER BY ts DESC LIMIT 1
       - name: the open positions
         store: postgresql
         query: SELECT count(*) || ' positions' AS summary, count(DISTINCT user_id || symbol), sum(quantity)

@@ -48,9 +48,11 @@ def backup(
         at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
     if reason := tasks.why_outdated(store, kind):
-        return conclude_run(BackupResult(reason))
+        return conclude_run(BackupResult(reason), "Skipped")
     now = run_now(at)
     sources = [source] if source else tasks.list_sources(store)
+    if not sources:
+        return conclude_run(BackupResult(f"nothing to back up: the settings name no {store}"), "Skipped")
 
     taken = tasks.take.map(sources, store, kind, now, if_changed)
     verified = tasks.verify.map(sources, taken, now)
@@ -71,7 +73,9 @@ def backup(
     else:
         summary = f"no backup of {store} taken: {'; '.join(str(state.message) for state in states_of(taken))}"
     result = BackupResult(summary, len(backup_ids), problems, tuple(backup_ids), tuple(proven))
-    return failed(result, _listed(problems)) if problems else conclude_run(result)
+    if problems:
+        return failed(result, _listed(problems))
+    return conclude_run(result, "Completed" if backup_ids else "Skipped")
 
 
 @inherits_parameters

@@ -35,6 +35,8 @@ def compact(
         dry_run: publish what would be compacted, and change nothing.
     """
     datasets = choose_datasets(data_class, dataset)
+    if not datasets:
+        return conclude_run(FlowResult("nothing to do: no such dataset moves between tiers"), "Skipped")
     compacted = tasks.compact_dataset.map(datasets, owner(), dry_run)
 
     joined, problems = [], {}

@@ -24,5 +24,5 @@ def trim(at: AwareDatetime | None = None) -> FlowResult:
     trimmed = [state.result() for state in states.values() if state.is_completed()]
     problems = {name: error_of(state) for name, state in states.items() if not state.is_completed()}
     if not states:
-        return conclude_run(FlowResult("`tiering gateway trim` has not been run"))
+        return conclude_run(FlowResult("`tiering gateway trim` has not been run"), "Skipped")
     return conclude_run(FlowResult("; ".join(trimmed) or "nothing trimmed", len(trimmed), problems))

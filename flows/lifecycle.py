@@ -164,7 +164,8 @@ def _run_transitions(
     quarantined: list[str] = []
     datasets = lifecycle.choose_datasets(data_class, dataset)
     if not datasets:
-        return conclude_run(MoveResult(f"nothing to do: no dataset of the class {data_class} moves between tiers"))
+        reason = f"nothing to do: no dataset of the class {data_class} moves between tiers"
+        return conclude_run(MoveResult(reason), "Skipped")
     for name in datasets:
         try:
             with reusing_stores():

@@ -39,6 +39,8 @@ def placement(
         dry_run: publish the terms of every score, and record nothing.
     """
     datasets = choose_datasets(data_class, dataset)
+    if not datasets:
+        return conclude_run(FlowResult("nothing to do: no such dataset moves between tiers"), "Skipped")
     placed = place_dataset.map(datasets, run_now(at), owner(), dry_run)
 
     changed, problems = 0, {}

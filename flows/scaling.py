@@ -9,6 +9,7 @@ from pydantic import AwareDatetime
 
 from flows.runs import conclude_run, inherits_parameters, name_run, run_now
 from tasks import scaling as tasks
+from tasks.outcomes import result_of
 from tiering.model.results import FlowResult
 
 
@@ -22,4 +23,5 @@ def autoscale(at: AwareDatetime | None = None, store: Literal["redis", "postgres
         store: the Redis Cluster, whose nodes are masters, or PostgreSQL, whose nodes are replicas.
     """
     scale = tasks.scale_redis if store == "redis" else tasks.scale_postgresql
-    return conclude_run(FlowResult(scale(run_now(at))))
+    scaled = scale(run_now(at), return_state=True)
+    return conclude_run(FlowResult(result_of(scaled)), str(scaled.name))

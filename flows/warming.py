@@ -51,7 +51,7 @@ def warm_cache(
     summaries, problems = [f"nothing to do: {reason}" for reason in reasons.values() if reason], {}
     todo = [one for one, reason in reasons.items() if not reason]
     if not todo:
-        return conclude_run(FlowResult("; ".join(summaries)))
+        return conclude_run(FlowResult("; ".join(summaries)), "Skipped")
     expected = tasks.predict_keys(now, return_state=True)
     if not expected.is_completed():
         log.warning("no predictions: %s", expected.message)

@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from prefect import State, Task, pause_flow_run, task
-from prefect.client.schemas.objects import TaskRun
+from prefect import pause_flow_run, task
 from prefect.input import RunInput
+from prefect.states import Completed
 from pydantic import create_model
 
 from tasks.artifacts import artifact_key, publish_page
 from tasks.options import BOUNDED, ONCE
-from tasks.outcomes import failed_if, is_scheduled
+from tasks.outcomes import failed_if, is_scheduled, skipped
+from tasks.stages import held, hold
 from tasks.watchdog import watched
-from tiering.errors import NoProgress
-from tiering.model.recovery import Approval, DrillReport, Incident
+from tiering.model.recovery import Approval, DrillPlan, DrillReport, Incident, RecoveryPoint, StageOutcome
 from tiering.model.text import markdown
 
 if TYPE_CHECKING:
     from tiering.model.regions import SwitchPlan
+    from tiering.recovery.drill import RecoveryDrill
     from tiering.recovery.recover import Outcome, Recovered, RecoveryPlan
+
+T = TypeVar("T")
 
 
 def why_outdated(tier: int) -> str:
@@ -32,25 +34,85 @@ def why_outdated(tier: int) -> str:
     return api.describe_missing_tier(tier) if is_scheduled() else ""
 
 
-def notify_if_stopped(task: Task[..., Any], task_run: TaskRun, state: State[Any]) -> None:
-    """Send a notification for a drill that the watchdog has stopped, and that therefore has no report."""
-    from tiering.recovery import api
-    from tiering.recovery.notify import Notice
-
-    if isinstance(error := state.result(raise_on_failure=False), NoProgress):
-        api.send_notice(Notice("A drill made no progress", str(error), is_good=False))
-
-
-@task(name="drill", task_run_name="drill tier {tier}: {incident}", on_failure=[notify_if_stopped], **ONCE)
+@task(name="choose recovery points", task_run_name="choose recovery points", **ONCE)
 @watched()
-def run_drill(
+def choose_points(
     tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, quick: bool
-) -> DrillReport:
-    """Restore the tier from the backup bucket onto scratch servers. The task fails if the drill does not pass."""
+) -> DrillPlan:
+    """Open the drill, and choose what it restores. The task fails if a backup is missing or stale."""
     from tiering.recovery import api
 
-    logging.getLogger("tiering").setLevel(logging.INFO)
-    return failed_unless_passed(api.drill(tier, incident, seed, incident_at, check, is_quick=quick))
+    plan = hold(api.open_drill(tier, incident, seed, incident_at, check, is_quick=quick)).choose()
+    return stage_state(plan.outcome, plan)
+
+
+@task(name="find last good point", task_run_name="find last good point", **ONCE)
+@watched()
+def search_corruption() -> DrillPlan:
+    """Find the last recovery point before the corruption, by test restores."""
+    plan = _drill().search()
+    return stage_state(plan.outcome, plan)
+
+
+@task(name="restore to scratch", task_run_name="restore {source} ({point.pick})", **ONCE)
+@watched()
+def restore_to_scratch(point: RecoveryPoint, source: str) -> StageOutcome:
+    """Restore one source from the backups onto scratch servers."""
+    return stage_result(_drill().restore(point, source))
+
+
+@task(name="verify restore", task_run_name="verify {source} ({point.pick})", **ONCE)
+@watched()
+def verify_restore(point: RecoveryPoint, source: str) -> StageOutcome:
+    """Check a restored source, and compare its schema with the primary's."""
+    return stage_result(_drill().verify(point, source))
+
+
+@task(name="compare stores", task_run_name="compare stores ({point.pick})", **ONCE)
+@watched()
+def compare_stores(point: RecoveryPoint) -> StageOutcome:
+    """Check that all sources were restored to the same point of one history."""
+    return stage_result(_drill().compare(point))
+
+
+@task(name="probe component", task_run_name="probe {component}", **ONCE)
+@watched()
+def probe_component(component: str) -> StageOutcome:
+    """Run a component's probes on the restored stores."""
+    return stage_result(_drill().probe(component))
+
+
+@task(name="stop scratch servers", task_run_name="stop servers ({point.pick})", **ONCE)
+@watched()
+def stop_servers(point: RecoveryPoint) -> None:
+    """Stop the scratch servers of a recovery point, and free their disk space."""
+    _drill().release(point)
+
+
+@task(name="measure RTO and RPO", task_run_name="measure RTO and RPO", **ONCE)
+def measure() -> DrillReport:
+    """Build the report. The task fails if the drill has not passed."""
+    return failed_unless_passed(_drill().report())
+
+
+def _drill() -> RecoveryDrill:
+    from tiering.recovery.drill import RecoveryDrill
+
+    return held(RecoveryDrill)
+
+
+def stage_result(outcome: StageOutcome) -> StageOutcome:
+    """Return the outcome of a drill's stage as the result of its task."""
+    return stage_state(outcome, outcome)
+
+
+def stage_state(outcome: StageOutcome, result: T) -> T:
+    """Return a task's result in the state of its stage: Failed with its defects, Skipped, or Completed."""
+    if outcome.defects:
+        return failed_if("; ".join(f"{defect.code}: {defect.text}" for defect in outcome.defects), result)
+    if outcome.is_skipped:
+        return skipped(outcome.text, result)
+    return cast(T, Completed(message=outcome.text or None, data=result))
 
 
 def failed_unless_passed(report: DrillReport) -> DrillReport:
@@ -58,7 +120,7 @@ def failed_unless_passed(report: DrillReport) -> DrillReport:
     return failed_if("" if report.passed else summary_of(report)[1], report)
 
 
-@task(name="store report", **ONCE)
+@task(name="store report", task_run_name="sign and store report", **ONCE)
 def keep_evidence(report: DrillReport) -> str:
     """Sign the report, store it in the vault, and return its location."""
     from tiering.recovery import api
@@ -66,7 +128,7 @@ def keep_evidence(report: DrillReport) -> str:
     return api.keep_evidence(report)
 
 
-@task(name="notify", **BOUNDED)
+@task(name="notify", task_run_name="notify", **BOUNDED)
 def send_notification(title: str, body: str, is_good: bool) -> tuple[tuple[str, str], ...]:
     """Send a notification and return the outcome per channel. The task fails if a channel does."""
     from tiering.recovery import api

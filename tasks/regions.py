@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import logging
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from prefect import task
 
 from tasks.artifacts import artifact_key, publish_table
-from tasks.drill import failed_unless_passed, notify_if_stopped
+from tasks.drill import failed_unless_passed, stage_result, stage_state
 from tasks.options import ONCE, PLAN
-from tasks.outcomes import failed_if
+from tasks.outcomes import failed_if, skipped
+from tasks.stages import held, hold
 from tasks.watchdog import watched
-from tiering.model.recovery import DrillReport
+from tiering.model.recovery import DrillReport, StageOutcome
 from tiering.model.regions import Picture, Switch, SwitchPlan
 from tiering.regions.plan.failover import without_loss
 from tiering.settings import load_settings
+
+if TYPE_CHECKING:
+    from tiering.regions.drill import FailoverDrill
 
 log = logging.getLogger("tiering")
 
@@ -81,12 +86,67 @@ def switch(to: str, approved_by: str, confirm: str, is_lossless: bool = False) -
     return failover.switch(settings, one, plan, approved_by, confirm)
 
 
-@task(name="drill a failover", on_failure=[notify_if_stopped], **ONCE)
+@task(name="open failover drill", task_run_name="choose region", **ONCE)
 @watched()
-def drill_regions(now: datetime) -> DrillReport | None:
-    """Drill a failover to the next region. The task fails if the drill does not pass."""
+def open_drill(now: datetime) -> bool:
+    """Open a drill of the failover to the next region; return whether there is such a region."""
     from tiering.regions import drill
 
-    log.setLevel(logging.INFO)
-    report = drill.drill_regions(load_settings(), now)
-    return failed_unless_passed(report) if report else None
+    if hold(drill.open_drill(load_settings(), now)) is None:
+        return skipped("there is only one region", False)
+    return True
+
+
+@task(name="check replicas", task_run_name="check replicas", **ONCE)
+@watched()
+def check_replicas() -> StageOutcome:
+    """Check that every replica receives the primary's writes."""
+    return stage_result(_drill().check_replicas())
+
+
+@task(name="check guard", task_run_name="check guard", **ONCE)
+@watched()
+def check_guard() -> StageOutcome:
+    """Check that a lost primary would be fenced."""
+    return stage_result(_drill().check_guard())
+
+
+@task(name="find mirrors", task_run_name="find mirrors", **ONCE)
+@watched()
+def find_mirrors() -> tuple[str, ...]:
+    """Return the names of the mirrored buckets."""
+    buckets, outcome = _drill().find_mirrors()
+    return stage_state(outcome, buckets)
+
+
+@task(name="compare bucket", task_run_name="compare bucket {bucket}", **ONCE)
+@watched()
+def compare_bucket(bucket: str) -> StageOutcome:
+    """Check that the mirror of a bucket has every object."""
+    return stage_result(_drill().compare_bucket(bucket))
+
+
+@task(name="check privileges", task_run_name="check privileges", **ONCE)
+@watched()
+def check_privileges() -> StageOutcome:
+    """Check the privileges and preconditions of a switchover."""
+    return stage_result(_drill().check_privileges())
+
+
+@task(name="fail over to clones", task_run_name="fail over to clones", **ONCE)
+@watched()
+def fail_over_to_clones() -> StageOutcome:
+    """Run a failover to clones of the PostgreSQL standbys."""
+    return stage_result(_drill().fail_over())
+
+
+@task(name="measure failover", task_run_name="measure RTO and RPO", **ONCE)
+def measure() -> DrillReport:
+    """Build the report. The task fails if the drill has not passed."""
+    return failed_unless_passed(_drill().report())
+
+
+def _drill() -> FailoverDrill:
+    from tiering.regions.drill import FailoverDrill
+
+    return held(FailoverDrill)

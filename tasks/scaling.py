@@ -7,6 +7,7 @@ from datetime import datetime
 from prefect import task
 
 from tasks.options import EFFECT
+from tasks.outcomes import skipped
 from tasks.watchdog import watched
 from tiering.model.scaling import Scaled
 from tiering.model.text import plural
@@ -23,7 +24,7 @@ def scale_redis(now: datetime) -> str:
 
     settings = load_settings()
     if not read_policy(settings, Scaled.REDIS)[1]:
-        return "the policy file has no auto_scaling.redis_cluster: autoscaling is off"
+        return _switched_off("redis_cluster")
     decision = scaling.step(RedisStore(settings), now).decision
     return f"{decision.action}, {plural(decision.nodes, 'node')}: {decision.reason}"
 
@@ -38,6 +39,11 @@ def scale_postgresql(now: datetime) -> str:
 
     settings = load_settings()
     if not read_policy(settings, Scaled.POSTGRESQL)[1]:
-        return "the policy file has no auto_scaling.postgresql_replicas: autoscaling is off"
+        return _switched_off("postgresql_replicas")
     decision = scaling.step(PostgresStore(settings), now).decision
     return f"{decision.action}, {plural(decision.nodes, 'replica')}: {decision.reason}"
+
+
+def _switched_off(section: str) -> str:
+    reason = f"the policy file has no auto_scaling.{section}: autoscaling is off"
+    return skipped(reason, reason)

@@ -85,7 +85,7 @@ def test_if_changed_takes_no_backup_until_something_changes(catalogue: Catalogue
         is_unchanged = (
             state.message == "no backup of application_data taken: nothing has changed since the newest backup"
         )
-        assert is_unchanged == (count == before)
+        assert is_unchanged == (count == before) == (state.name == "Skipped")
         before = count
 
 

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
+from prefect.client.orchestration import get_client
 from prefect.client.schemas.objects import State
+from prefect.flow_engine import run_flow
+from prefect.states import AwaitingRetry, Scheduled
 
 from flows.drill import dr_drill, recover
 from tests.faults.recovery.drills import copied_bucket
-from tests.flows.world import answered, artifact, failed_tasks
+from tests.flows.world import answered, artifact, failed_tasks, upstream_tasks
 from tests.recovery.drill_world import POLICIES, DrillWorld, open_drill_world
+from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.model.recovery import Incident
 from tiering.recovery import api
@@ -58,7 +67,8 @@ def test_drill_publishes_a_report_and_evidence_despite_a_failed_notification(
     assert "GREEN: met" in page
     assert "corruption was assumed from heartbeat" in page
     assert "json: NOT REACHED" in page
-    assert failed_tasks(state, 3) == ["notify"]
+    assert failed_tasks(state, 13) == ["notify"]
+    assert state.result().passed
     assert [document["passed"] for _, document in api.history()] == [True]
 
 
@@ -74,7 +84,66 @@ def test_a_failed_drill_is_a_failed_run(
     assert state.is_failed()
     assert "DEFECT missing_backup" in (state.message or "")
     assert "RED: not recovered" in artifact("drill-tier-1-complete-outage")
-    assert failed_tasks(state, 3) == ["drill tier 1: complete_outage", "notify"]
+    assert "RPO 0 s" not in (state.message or "")
+    assert failed_tasks(state, 11) == ["choose recovery points", "measure RTO and RPO", "notify"]
+
+
+def test_a_drill_is_a_graph_of_stores_and_stages(world: DrillWorld, kit_in_environment: None, scratch: Path) -> None:
+    world.describe()
+    state: State[Any] = dr_drill(tier=1, quick=True, return_state=True)
+    assert state.is_completed(), state.message
+    stores, components = ("postgresql/main", "redis/main"), ("postgresql_primary", "redis", "trading_api")
+    assert upstream_tasks(state, 13) == {
+        "choose recovery points": [],
+        **{f"restore {store} (latest)": ["choose recovery points"] for store in stores},
+        **{f"verify {store} (latest)": [f"restore {store} (latest)"] for store in stores},
+        "compare stores (latest)": [f"verify {store} (latest)" for store in stores],
+        **{f"probe {component}": ["compare stores (latest)"] for component in components},
+        "stop servers (latest)": [f"probe {component}" for component in components],
+        "measure RTO and RPO": ["stop servers (latest)"],
+        "sign and store report": ["measure RTO and RPO"],
+        "notify": ["measure RTO and RPO"],
+    }
+    assert list(scratch.iterdir()) == []
+
+
+def test_a_retry_counts_its_rto_from_its_own_start(kit_in_environment: None) -> None:
+    """The first attempt has waited for a worker for an hour, which counts."""
+    with get_client(sync_client=True) as client:
+        scheduled = Scheduled(scheduled_time=datetime.now(UTC) - timedelta(hours=1))
+        run = client.create_flow_run(dr_drill, state=scheduled)
+        parameters = {"tier": 1, "incident": Incident.PERFORMANCE_DEGRADATION, "quick": True}
+        first = run_flow(dr_drill, run, parameters, return_type="state")
+        assert "RTO missed" in first.message
+        client.set_flow_run_state(run.id, AwaitingRetry(scheduled_time=run.expected_start_time), force=True)
+        run_flow(dr_drill, client.read_flow_run(run.id), parameters, return_type="state")
+    (_, missed), (_, retried) = api.history()[-2:]
+    assert retried["incident_at"] > missed["ended_at"]
+    assert "rto_missed" not in retried["failed_by"]
+
+
+def test_a_terminated_drill_leaves_no_scratch_server(
+    kit_in_environment: None, prefect_environment: dict[str, str], scratch: Path
+) -> None:
+    def find_servers() -> list[int]:
+        found = psutil.process_iter(["cmdline"])
+        return [process.pid for process in found if str(scratch) in " ".join(process.info["cmdline"] or ())]
+
+    command = [sys.executable, "-c", "from flows.drill import dr_drill; dr_drill()"]
+    with subprocess.Popen(command, env=os.environ | prefect_environment) as process:
+        wait_until(lambda: find_servers() or process.poll() is not None, "a scratch server")
+        assert process.poll() is None
+        process.terminate()
+    assert process.returncode != 0
+    assert (find_servers(), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.fixture
+def scratch(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="scratch-") as directory:
+        Path(directory).chmod(0o711)
+        monkeypatch.setenv("TIERING_SCRATCH_DIR", directory)
+        yield Path(directory)
 
 
 @pytest.fixture

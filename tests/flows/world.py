@@ -93,6 +93,16 @@ def task_runs(ended: State[Any], count: int) -> dict[str, dict[str, Any]]:
         return wait_until(read, f"{count} task runs")
 
 
+def upstream_tasks(ended: State[Any], count: int) -> dict[str, list[str]]:
+    """Read the graph of a finished run: the names of the tasks that each task has an edge from."""
+    runs = task_runs(ended, count)
+    names = {run["id"]: name for name, run in runs.items()}
+    return {
+        name: sorted({names[edge["id"]] for edges in run["task_inputs"].values() for edge in edges})
+        for name, run in runs.items()
+    }
+
+
 def failed_tasks(ended: State[Any], count: int) -> list[str]:
     """List the tasks of a finished run that have failed, without the suffix that Prefect gives their runs."""
     runs = task_runs(ended, count)

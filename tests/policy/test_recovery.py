@@ -1,5 +1,6 @@
 """`disaster_recovery.components`: what the parser accepts and refuses, and what lint says about tiers and backups."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -36,7 +37,9 @@ def strategy(*stores):
 def test_a_released_policy_has_the_objectives_and_probes_of_the_shipped_one():
     released, shipped = (PROJECT / name for name in ("tests/upgrade/policies.yaml", "deployments/policies.yaml"))
     assert "query:" not in released.read_text()
-    assert parse_objectives(released.read_text(), "old") == parse_objectives(shipped.read_text(), "new")
+    # A released policy need not have the dataset that this probe reads.
+    without_index_bars = re.sub(r"- name: the newest index bar.*?(?=- name)", "", shipped.read_text(), flags=re.DOTALL)
+    assert parse_objectives(released.read_text(), "old") == parse_objectives(without_index_bars, "new")
 
 
 @pytest.mark.parametrize(

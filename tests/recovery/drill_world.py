@@ -118,6 +118,9 @@ def _fill(stores: Stores, scale: seed.Scale) -> None:
         if dataset.form is Form.TABLE:
             install.install_dataset(stores, dataset)
         seed.seed_dataset(stores, name, now, scale)
+    index_bars = stores.policies.dataset("index_bars")  # it stays empty
+    assert index_bars is not None
+    install.install_dataset(stores, index_bars)
     from tiering.ingest.seed import users as seed_users
 
     seed_users.load_state(stores, now, 20, 7)

@@ -34,7 +34,7 @@ from tiering.recovery.stores.queries import BadProbe
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 from tiering.stores.redis.errors import connect_redis
 
-SAMPLE = ("missing WAL object", "flipped byte in the base", "wrong slot map")
+SAMPLE = ("missing WAL object", "flipped byte in the base", "wrong slot map", "rows lost")
 
 
 @pytest.fixture(scope="module")
@@ -73,6 +73,7 @@ def test_tier_1_is_recovered_within_its_objectives_without_leaking_secrets(
     assert [point.pick for point in report.points][:1] == [Pick.LATEST]
     assert len(report.points) == 3
     assert report.common_seq > 0
+    assert "the newest index bar: 0 rows, as on the primary" in report.measured[-1].text
     assert (report.ended_at - report.began_at).total_seconds() <= 120
     visible = caplog.text + markdown_of(report) + repr(document_of(report)) + b" ".join(seen).decode("utf-8", "replace")
     assert len(seen) > 20
@@ -128,6 +129,7 @@ def test_drill_without_backups_reports_them_missing(world: DrillWorld) -> None:
     assert not report.passed
     assert {"configuration", "lake", "application_data", "postgresql", "mongodb"} <= missing
     assert "not_recovered" in codes_of(report)
+    assert {(measured.rto, measured.rpo) for measured in report.measured} == {(None, None)}
 
 
 @pytest.mark.slow
@@ -135,7 +137,8 @@ def test_the_shipped_probes_answer_as_the_data_says(world: DrillWorld) -> None:
     copies = {StoreName.REDIS: Restored(StoreName.REDIS, "main", datetime.now(UTC), world.settings.redis_url, None, "")}
     platform = RestoredPlatform(world.stores, copies, timedelta(minutes=10))
     probes = [one for tier in world.kit().objectives.tiers for one in tier.probes if one.query]
-    answers = {probe.name: run_probe(platform, probe) for probe in probes}
+    found = {probe.name: run_probe(platform, probe) for probe in probes}
+    answers = {name: answer.summary or f"{answer.rows} rows" for name, answer in found.items()}
     with world.stores.hot.transaction("count", "positions", read_only=True) as connection:
         assert answers["the open positions"] == f"{len(fetch(connection, 'TABLE hot.positions'))} positions"
     bars = query(world.stores, "SELECT ts FROM market_bars")["ts"].to_pylist()

@@ -1,5 +1,6 @@
 """Backups, drills and recoveries of a user's own policy, on PostgreSQL and S3 alone, in one shared installation."""
 
+import json
 import re
 import shutil
 import signal
@@ -19,6 +20,7 @@ from tiering.backup.catalogue import open_catalogue
 from tiering.embedded import Stack
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Incident
+from tiering.recovery import baseline
 from tiering.settings import load_recovery_settings, load_settings
 
 pytestmark = pytest.mark.slow
@@ -174,7 +176,7 @@ def test_a_wrong_probe_is_found_by_doctor_and_is_not_called_a_failed_recovery(si
     assert site.count("readings") == ROWS
 
 
-def test_too_few_rows_and_an_endless_query_fail_the_drill(site):
+def test_an_endless_query_fails_the_drill_and_as_few_rows_as_on_the_primary_do_not(site):
     definitions = [
         f"few: {{store: lake, query: SELECT * FROM readings, min_rows: {ROWS + 1}}}",
         "sleeps: {store: postgresql, query: SELECT pg_sleep(3600), timeout: 1s}",
@@ -182,8 +184,27 @@ def test_too_few_rows_and_an_endless_query_fail_the_drill(site):
     ]
     with site.policy(with_probes(definitions, "few, sleeps, counts")):
         report = site.tiering("drill", "--incident", "performance_degradation", "--json").json
-    assert [one["code"] for one in report["defects"]] == ["failed_verification", "slow_probe", "slow_probe"]
-    assert [one["is_recovered"] for one in report["measured"]] == [True, False, False, False]
+    assert [one["code"] for one in report["defects"]] == ["slow_probe", "slow_probe"]
+    assert [one["is_recovered"] for one in report["measured"]] == [True, True, False, False]
+    assert f"{ROWS} rows, as on the primary" in report["measured"][1]["text"]
+
+
+def test_rows_that_left_the_primary_too_are_expected_only_while_it_cannot_be_asked(site):
+    probe = "some: {store: postgresql, query: SELECT * FROM public.sensors, min_rows: 1}"
+    drill = ("drill", "--incident", "performance_degradation", "--json")
+    site.sql("CREATE TABLE public.sensors AS SELECT 's1' AS sensor")
+    with site.policy(with_probes([probe], "some")):
+        with site.entered():
+            baseline.describe_primary()
+        site.sql("DELETE FROM public.sensors")
+        site.wait_archived()
+        with new_directory() as elsewhere:
+            kit = {f"TIERING_{name.upper()}": site.setting(name) for name in ("backup_dir", "backup_key")}
+            alone = Shell(elsewhere, prepared=False, variables=kit).run(" ".join(["tiering", *drill, "|| true"]))
+        report = site.ok(*drill).json
+    (defect,) = json.loads(alone.out)["defects"]
+    assert defect["text"].endswith("it returned 0 rows, and at least 1 on the primary")
+    assert "0 rows, as on the primary" in report["measured"][1]["text"]
 
 
 def test_a_lost_machine_is_recovered_and_rebuilt(site):

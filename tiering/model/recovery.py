@@ -46,7 +46,7 @@ class ProbeQuery:
     Attributes:
         text: SQL, a MongoDB command as Extended JSON, or a Redis command.
         database: `hot` or `warm`; only for PostgreSQL and MongoDB.
-        rows_min: the probe fails if the result has fewer rows.
+        rows_min: the probe fails if the result has fewer rows, unless the primary had as few.
         timeout: the query is stopped after this long; None means the RTO of its tier.
     """
 
@@ -219,13 +219,37 @@ class Defect:
 
 
 @dataclass(frozen=True, slots=True)
+class StageOutcome:
+    """The result of one stage of a drill. `is_skipped`: it had nothing to work on, usually after an earlier defect."""
+
+    text: str
+    defects: tuple[Defect, ...] = ()
+    is_skipped: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class DrillPlan:
+    """What a drill restores and probes.
+
+    Attributes:
+        sources: each as `<store>/<source>`.
+        points: the latest recovery point first; empty if the stores have none in common.
+    """
+
+    sources: tuple[str, ...]
+    points: tuple[RecoveryPoint, ...]
+    components: tuple[str, ...]
+    outcome: StageOutcome
+
+
+@dataclass(frozen=True, slots=True)
 class Measured:
     """A component's measured RTO and RPO, beside its objectives.
 
     Attributes:
         is_recovered: its stores were restored and its probes passed.
         rto: the time from the incident to its first correct result; None if there was none.
-        rpo: the time between the last recovered write and the incident; None if unknown.
+        rpo: the time between the last recovered write and the incident; None if unknown or not recovered.
         text: the probes and their results.
     """
 

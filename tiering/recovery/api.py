@@ -6,12 +6,12 @@ baseline if it can, and a recovery of the configured stores ends by reconciling 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +30,7 @@ from tiering.policy.backups import longest_pause, parse_strategy
 from tiering.policy.recovery import find_objectives, parse_objectives
 from tiering.recovery import baseline, evidence, recover
 from tiering.recovery.baseline import site_of as site_of
-from tiering.recovery.drill import run_drill
+from tiering.recovery.drill import RecoveryDrill, run_stages
 from tiering.recovery.evidence import signers_of
 from tiering.recovery.live import EraseAgain
 from tiering.recovery.notify import Delivery, Notice, send
@@ -69,7 +69,16 @@ def backed_up_sources(catalogue: Catalogue, scratch_dir: Path | None) -> list[St
 def drill(
     tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, *, is_quick: bool = False
 ) -> DrillReport:
-    """Run one drill. `check` is a query that returns rows only if the data is corrupt.
+    """Run all stages of a drill; see `open_drill`."""
+    with open_drill(tier, incident, seed, incident_at, check, is_quick=is_quick) as opened:
+        return run_stages(opened)
+
+
+@contextmanager
+def open_drill(
+    tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, *, is_quick: bool = False
+) -> Iterator[RecoveryDrill]:
+    """Prepare a drill, and stop its scratch servers on exit. `check` is a query that returns only corrupt rows.
 
     If the primary is reachable, its baseline is updated meanwhile. Otherwise a table that a migration has changed since
     the last baseline would be reported as wrongly restored. After a change of the policy file, that is done first.
@@ -89,8 +98,13 @@ def drill(
         kit = kit_of(settings)
     is_good = None if check is None else partial(_finds_no_rows, kit.vault, check)
     with ThreadPoolExecutor(1, "describe") as background:
-        background.submit(_describe_if_reachable)
-        return run_drill(kit, tier, incident, seed=seed, incident_at=incident_at, check=is_good, is_quick=is_quick)
+        recount = cache(partial(_describe_if_reachable, recount=True))
+        kit = replace(kit, await_baseline=background.submit(_describe_if_reachable).result, recount=recount)
+        opened = RecoveryDrill(
+            kit, tier, incident, seed=seed, incident_at=incident_at, check=is_good, is_quick=is_quick
+        )
+        with closing(opened):
+            yield opened
 
 
 def describe_missing_tier(tier: int) -> str:
@@ -115,9 +129,9 @@ def _has_other_policy(vault: Vault) -> bool:
     return False
 
 
-def _describe_if_reachable() -> None:
+def _describe_if_reachable(*, recount: bool = False) -> None:
     with suppress(errors.TieringError):
-        baseline.describe_primary()
+        baseline.describe_primary(recount=recount)
 
 
 def _finds_no_rows(vault: Vault, statement: str, restored: Restored) -> bool:

@@ -1,6 +1,6 @@
-"""The baseline of the primary: its database names, schemas and policy file, stored in the vault. It has no secrets.
+"""The baseline of the primary: its database names, schemas, policy file and the row counts of its probes.
 
-The heartbeat service saves it while the primary is up. Drills compare restored servers with it.
+The heartbeat service saves it in the vault, and drills compare restored servers with it. It has no secrets.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import json
 from bisect import bisect_right
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
 from pydantic import SecretStr
@@ -20,6 +20,7 @@ from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName
 from tiering.policy.parser import parse_policies
+from tiering.policy.recovery import find_objectives
 from tiering.policy.usage import files_named
 from tiering.settings import Settings, load_recovery_settings, load_settings, read_policies, read_text
 from tiering.stores.limits import parse_json
@@ -42,15 +43,21 @@ class Baseline:
         site: hot_pg, warm_pg, hot_mongo and warm_mongo (database names), lake_bucket, files_bucket, and policies (the
             text of the policy file); also `WITHOUT` and `FILE`.
         shapes: the schema objects of each `<store>/<database>`.
+        probe_rows: the result of `probes.count_rows`.
     """
 
     taken_at: datetime
     site: Mapping[str, str]
     shapes: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    probe_rows: Mapping[str, int] = field(default_factory=dict)
 
 
-def take(stores: Stores, site: Mapping[str, str], now: datetime) -> Baseline:
-    """Describe the databases that `site` names."""
+def take(
+    stores: Stores, site: Mapping[str, str], now: datetime, known_rows: Mapping[str, int] | None = None
+) -> Baseline:
+    """Describe the databases that `site` names. For `known_rows`, see `probes.count_rows`."""
+    from tiering.recovery.probes import count_rows  # deferred: it imports the query engine
+
     shapes: dict[str, Mapping[str, str]] = {}
     for key, database in (("hot_pg", stores.hot), ("warm_pg", stores.warm)):
         if site.get(key):
@@ -58,15 +65,24 @@ def take(stores: Stores, site: Mapping[str, str], now: datetime) -> Baseline:
     for key, documents in (("hot_mongo", stores.hot_documents), ("warm_mongo", stores.warm_documents)):
         if site.get(key):
             shapes[f"mongodb/{site[key]}"] = mongo_shape(documents)
-    return Baseline(now, dict(site), shapes)
+    probe_rows: dict[str, int] = {}
+    with suppress(errors.PolicyError):  # lint and the drill report it
+        if objectives := find_objectives(site["policies"], "the policy file"):
+            probe_rows = count_rows(stores, objectives, known_rows)
+    return Baseline(now, dict(site), shapes, probe_rows)
 
 
 def keep(vault: Vault, baseline: Baseline) -> bool:
     """Store a baseline if it differs from the newest one; return whether it was stored."""
     last = _first_readable(vault, _names(vault)[-1:])
-    if last and (last.site, last.shapes) == (baseline.site, baseline.shapes):
+    if last and replace(last, taken_at=baseline.taken_at) == baseline:
         return False
-    body = {"site": baseline.site, "shapes": baseline.shapes, "taken_at": baseline.taken_at.isoformat()}
+    body: dict[str, object] = {
+        "site": baseline.site,
+        "shapes": baseline.shapes,
+        "taken_at": baseline.taken_at.isoformat(),
+    }
+    body["probe_rows"] = baseline.probe_rows
     vault.put(f"{PREFIX}{baseline.taken_at.astimezone(UTC):{NAME_FORMAT}}.json", json.dumps(body).encode())
     return True
 
@@ -96,8 +112,10 @@ def newest(vault: Vault) -> Baseline:
     return baseline
 
 
-def describe_primary() -> bool:
+def describe_primary(*, recount: bool = False) -> bool:
     """Store the primary's baseline in the vault; return whether it has changed.
+
+    With `recount`, the probes that already had their `min_rows` are run again.
 
     Raises:
         SettingsError: there is no backup key, and therefore no vault.
@@ -107,9 +125,12 @@ def describe_primary() -> bool:
         raise errors.SettingsError("describe", "the primary", "TIERING_BACKUP_KEY is not set")
     text = read_policies(settings.policies)
     site = site_of(settings, text)
+    vault = vault_of(load_recovery_settings())
+    last = _first_readable(vault, _names(vault)[-1:])
+    known_rows = last.probe_rows if last else {}
     with open_stores(settings, parse_policies(text, str(settings.policies))) as stores:
-        described = take(stores, site, datetime.now(UTC))
-    return keep(vault_of(load_recovery_settings()), described)
+        described = take(stores, site, datetime.now(UTC), None if recount else known_rows)
+    return keep(vault, described)
 
 
 def site_of(settings: Settings, policies: str) -> dict[str, str]:
@@ -151,6 +172,7 @@ def _first_readable(vault: Vault, names: list[str]) -> Baseline | None:
 def _read(vault: Vault, name: str) -> Baseline:
     body = parse_json(vault.read(name), "read", name)
     try:
-        return Baseline(datetime.fromisoformat(body["taken_at"]), body["site"], body["shapes"])
+        taken_at = datetime.fromisoformat(body["taken_at"])
+        return Baseline(taken_at, body["site"], body["shapes"], body.get("probe_rows", {}))
     except (ValueError, TypeError, KeyError) as exc:
         raise errors.CorruptCopy("read", name, f"it is not a valid baseline: {exc}") from exc

@@ -1,5 +1,7 @@
 """The disaster recovery drill: restore a tier from the vault to scratch servers, and measure its RTO and RPO.
 
+`RecoveryDrill` has the stages. `run_stages` calls them for the command, and `flows/drill.py` as one task each.
+
 Every error is recorded as a named defect and the drill continues, so one run reports everything that is wrong. A drill
 fails if it has a defect or misses an objective. It uses only the backup bucket and its key, never the primary's
 servers, credentials or catalogue, and it repairs nothing.
@@ -7,41 +9,184 @@ servers, credentials or catalogue, and it repairs nothing.
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import closing, contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import TypeVar, cast
+from functools import partial
 
 from tiering import errors
-from tiering.backup.interface import Restored, StoreBackups
-from tiering.backup.plan.heartbeat import common_beat, validate_chain
+from tiering.backup.interface import StoreBackups
 from tiering.model.backup import StoreName
-from tiering.model.recovery import Beat, DrillReport, Incident, Measured, Pick, Probe, RecoveryPoint, Window
+from tiering.model.recovery import (
+    Beat,
+    Defect,
+    DrillPlan,
+    DrillReport,
+    Incident,
+    Measured,
+    Pick,
+    RecoveryPoint,
+    StageOutcome,
+    Window,
+)
+from tiering.model.text import plural
 from tiering.recovery import baseline
 from tiering.recovery.corruption import Check, find_last_good
 from tiering.recovery.plan import drill as plan
-from tiering.recovery.plan.report import BAD_PROBE
-from tiering.recovery.plan.shapes import compare
-from tiering.recovery.probes import RestoredPlatform, open_restored, run_probe
+from tiering.recovery.restored_point import RestoredPoint
 from tiering.recovery.run import Kit, Run, code_of
-from tiering.recovery.stores.queries import BadProbe
 
 GRACE = timedelta(hours=1)
 """How long after its scheduled time a backup counts as stale; it needs time to run."""
 
-LAG_BEATS = 2
-"""How many heartbeats a restore may end before its target: one is being written, and one is being archived."""
+NOT_RESTORED = StageOutcome("not restored", is_skipped=True)
 
-LOST = ("lost_table", "lost_role", "lost_grant", "missing_extension")
-"""The defects of a restore that can make a server reject a correct query."""
 
-Chains = Mapping[str, Sequence[Beat]]
-Item = TypeVar("Item")
-Result = TypeVar("Result")
+class RecoveryDrill:
+    """The stages of one drill. It owns the scratch servers, and `close` stops them.
+
+    The order is `choose`, for a corruption `search`, then for each recovery point `restore` and `verify` of every
+    source, which may run in parallel, `compare`, at the latest point `probe`, and `release`; finally `report`.
+
+    RTO and RPO are measured from `incident_at`, by default the start of the drill. Without `check`, a corruption is
+    simulated at a random heartbeat. `is_quick`: restore only the latest recovery point, not the older ones.
+
+    Raises:
+        BadArgument: the policy file has no such tier.
+    """
+
+    def __init__(
+        self,
+        kit: Kit,
+        tier: int,
+        incident: Incident,
+        *,
+        seed: int,
+        incident_at: datetime | None = None,
+        check: Check | None = None,
+        is_quick: bool = False,
+    ) -> None:
+        if not 1 <= tier <= (count := len(kit.objectives.tiers)):
+            hint = "Choose tier 1." if count == 1 else f"Choose a tier from 1 to {count}."
+            raise errors.BadArgument("drill", f"tier {tier}", "the policy file has no such recovery tier", hint)
+        began_at, began = datetime.now(UTC), time.monotonic()
+        objective = kit.objectives.of(tier)
+        absent = _find_absent(kit)
+        scope = plan.scope_of(objective, incident, kit.objectives.recoveries[incident], seed, absent)
+        happened = incident_at or began_at
+        run = Run(kit, objective, incident, scope, seed, happened, happened, began_at, began=began)
+        noted = [store for store in sorted(absent) if store in objective.stores or store in kit.cadence]
+        run.notes += [f"this platform has no {store}, so none was restored" for store in noted]
+        run.notes += [f"backup_strategy has no {store}" for store in scope.stores if store not in kit.cadence]
+        self.incident = incident
+        self._run, self._check, self._is_quick = run, check, is_quick
+        self._windows: list[tuple[StoreBackups, Window]] = []
+        self._points: tuple[RecoveryPoint, ...] = ()
+        self._restored: dict[Pick, RestoredPoint] = {}
+        self._activity = threading.Condition()
+        self._stages_running, self._is_closed = 0, False
+
+    def choose(self) -> DrillPlan:
+        """Find the recovery window of each source, and choose the recovery points that all of them can reach."""
+        run = self._run
+        with self._stage() as defects:
+            with run.phase("choose"):
+                self._windows = _find_windows(run)
+            windows = [window for _, window in self._windows]
+            self._points = plan.choose_points(windows, run.seed)[: 1 if self._is_quick else None]
+            if not self._points:
+                reach = [f"{window.store} is recoverable from {window.begins} to {window.ends}" for window in windows]
+                text = f"the stores have no common recoverable time: {'; '.join(reach) or 'nothing can be restored'}"
+                run.add_defect("no_recovery_point", f"tier {run.objective.tier}", text)
+        return self._plan(defects)
+
+    def search(self) -> DrillPlan:
+        """Replace the latest recovery point by the last one before the corruption."""
+        with self._stage() as defects:
+            latest = _search(self._run, self._windows, self._points[0].at, self._check)
+        self._points = (RecoveryPoint(Pick.LATEST, latest), *(point for point in self._points[1:] if point.at < latest))
+        return self._plan(defects)
+
+    def restore(self, point: RecoveryPoint, source: str) -> StageOutcome:
+        """Restore one source to a recovery point, on scratch servers that run until `release`."""
+        backups = next(backups for backups, _ in self._windows if backups.subject == source)
+        with self._stage() as defects:
+            copy = self._at(point).restore(backups)
+        return StageOutcome(f"restored from backup {copy.backup_id}" if copy else "", tuple(defects))
+
+    def verify(self, point: RecoveryPoint, source: str) -> StageOutcome:
+        """Verify a restored source with its own checks, the primary's baseline and its heartbeats."""
+        with self._stage() as defects:
+            if source not in self._at(point).copies:
+                return NOT_RESTORED
+            self._at(point).verify(source)
+        return StageOutcome("consistent, and like the primary", tuple(defects))
+
+    def compare(self, point: RecoveryPoint) -> StageOutcome:
+        """Check that the sources reached the same point, and have the history of the latest restore."""
+        with self._stage() as defects:
+            if not self._at(point).copies:
+                return NOT_RESTORED
+            common = self._at(point).compare(self._restored[Pick.LATEST])
+        return StageOutcome(f"all agree up to heartbeat {common.seq:,}" if common else "", tuple(defects))
+
+    def probe(self, component: str) -> StageOutcome:
+        """Run a component's probes on the stores at the latest point. The end of its last probe determines its RTO."""
+        run = self._run
+        with self._stage() as defects:
+            self._restored[Pick.LATEST].probe([probe for probe in run.scope.probes if probe.component == component])
+        if component in run.failed and not defects:
+            return NOT_RESTORED
+        _, answers = run.answered.get(component, (0.0, []))
+        return StageOutcome("; ".join(answers), tuple(defects))
+
+    def release(self, point: RecoveryPoint) -> None:
+        """Stop the scratch servers of a recovery point, and remove their files."""
+        self._at(point).close()
+
+    def report(self) -> DrillReport:
+        """Compare the measurements with the objectives."""
+        latest = self._restored.get(Pick.LATEST)
+        return _report(self._run, self._points, latest.common if latest else None)
+
+    def close(self) -> None:
+        """Wait for the stages that other threads are running, refuse further ones, and stop every scratch server."""
+        with self._activity:
+            self._is_closed = True
+            self._activity.wait_for(lambda: not self._stages_running)
+        for restored in self._restored.values():
+            restored.close()
+
+    @contextmanager
+    def _stage(self) -> Iterator[list[Defect]]:
+        with self._activity:
+            if self._is_closed:
+                raise errors.PermanentError("drill", f"tier {self._run.objective.tier}", "the drill was stopped")
+            self._stages_running += 1
+        try:
+            with self._run.stage() as defects:
+                yield defects
+        finally:
+            with self._activity:
+                self._stages_running -= 1
+                self._activity.notify_all()
+
+    def _at(self, point: RecoveryPoint) -> RestoredPoint:
+        with self._activity:
+            if point.pick not in self._restored:
+                self._restored[point.pick] = RestoredPoint(self._run, point)
+            return self._restored[point.pick]
+
+    def _plan(self, defects: Sequence[Defect]) -> DrillPlan:
+        sources = tuple(backups.subject for backups, _ in self._windows)
+        times = ", ".join(f"{point.pick} {point.at:%Y-%m-%d %H:%M:%S}Z" for point in self._points)
+        outcome = StageOutcome(f"{plural(len(self._points), 'recovery point')}: {times}", tuple(defects))
+        return DrillPlan(sources, self._points, self._run.scope.components, outcome)
 
 
 def run_drill(
@@ -54,53 +199,37 @@ def run_drill(
     check: Check | None = None,
     is_quick: bool = False,
 ) -> DrillReport:
-    """Run one drill and return its report, whether it passed or not.
-
-    RTO and RPO are measured from `incident_at`, by default the start of the drill. Without `check`, a corruption is
-    simulated at a random heartbeat. `is_quick`: restore only the latest recovery point, not the older ones.
-
-    Raises:
-        BadArgument: the policy file has no such tier.
-    """
-    if not 1 <= tier <= (count := len(kit.objectives.tiers)):
-        hint = "Choose tier 1." if count == 1 else f"Choose a tier from 1 to {count}."
-        raise errors.BadArgument("drill", f"tier {tier}", "the policy file has no such recovery tier", hint)
-    began_at, began = datetime.now(UTC), time.monotonic()
-    objective = kit.objectives.of(tier)
-    absent = _find_absent(kit)
-    scope = plan.scope_of(objective, incident, kit.objectives.recoveries[incident], seed, absent)
-    happened = incident_at or began_at
-    run = Run(kit, objective, incident, scope, seed, happened, happened, began_at, began=began)
-    noted = [store for store in sorted(absent) if store in objective.stores or store in kit.cadence]
-    run.notes += [f"this platform has no {store}, so none was restored" for store in noted]
-    run.notes += [f"backup_strategy has no {store}" for store in scope.stores if store not in kit.cadence]
-    with run.phase("choose"):
-        pairs = _find_windows(run)
-    points = plan.choose_points([window for _, window in pairs], seed)
-    if not points:
-        reach = [f"{window.store} is recoverable from {window.begins} to {window.ends}" for _, window in pairs]
-        text = "; ".join(reach) or "nothing can be restored"
-        run.add_defect("no_recovery_point", f"tier {tier}", f"the stores have no common recoverable time: {text}")
-        return _report(run, (), None)
-    with ExitStack() as servers:
-        latest = points[0].at
-        if incident is Incident.DATA_CORRUPTION:
-            latest = _search(run, pairs, latest, check)
-            points = (RecoveryPoint(Pick.LATEST, latest), *(point for point in points[1:] if point.at < latest))
-        restored = _restore_all(run, servers, [backups for backups, _ in pairs], latest)
-        chains = _verify(run, restored, latest)
-        common = _find_common(run, chains)
-        _probe_all(run, [copy for _, copy in restored])
-    points = points[:1] if is_quick else points
-    for point in points[1:]:
-        _try_older(run, point, [backups for backups, _ in pairs], chains)
-    return _report(run, points, common)
+    """Run one `RecoveryDrill` and return its report, whether it passed or not."""
+    drill = RecoveryDrill(kit, tier, incident, seed=seed, incident_at=incident_at, check=check, is_quick=is_quick)
+    with closing(drill):
+        return run_stages(drill)
 
 
-def _in_parallel(function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
-    """Map over items in threads. They inherit the context, so that their log lines reach the calling flow run."""
-    with ThreadPoolExecutor(max(1, len(items)), "drill") as pool:
-        return [future.result() for future in [pool.submit(copy_context().run, function, item) for item in items]]
+def run_stages(drill: RecoveryDrill) -> DrillReport:
+    """Run all stages of a drill, those of different sources in parallel."""
+    chosen = drill.choose()
+    if chosen.points and drill.incident is Incident.DATA_CORRUPTION:
+        chosen = drill.search()
+    for point in chosen.points:
+        _in_parallel(partial(_restore_and_verify, drill, point), chosen.sources)
+        drill.compare(point)
+        if point.pick is Pick.LATEST:
+            for component in chosen.components:
+                drill.probe(component)
+        drill.release(point)
+    return drill.report()
+
+
+def _restore_and_verify(drill: RecoveryDrill, point: RecoveryPoint, source: str) -> None:
+    drill.restore(point, source)
+    drill.verify(point, source)
+
+
+def _in_parallel(action: Callable[[str], None], sources: Sequence[str]) -> None:
+    """Run an action for each source in a thread that inherits the context, so that its log lines reach the caller."""
+    with ThreadPoolExecutor(len(sources), "drill") as pool:
+        for future in [pool.submit(copy_context().run, action, source) for source in sources]:
+            future.result()
 
 
 # -- choosing ------------------------------------------------------------------------------------------------------
@@ -170,169 +299,7 @@ def _search(run: Run, pairs: Sequence[tuple[StoreBackups, Window]], latest: date
     return latest
 
 
-# -- restoring and verifying ---------------------------------------------------------------------------------------
-
-
-def _restore_all(
-    run: Run, servers: ExitStack, sources: Sequence[StoreBackups], at: datetime
-) -> list[tuple[StoreBackups, Restored]]:
-    """Restore all stores to one time in parallel. Failures become defects."""
-
-    def restore(backups: StoreBackups) -> tuple[StoreBackups, Restored] | None:
-        with run.phase("restore", f"{backups.store}/{backups.source}"):
-            manager = backups.restore_to_scratch(run.ends.get(backups.subject, at))
-            restored = manager.__enter__()
-            with run.lock:
-                servers.push(manager)
-            return backups, restored
-        return None
-
-    return [pair for pair in _in_parallel(restore, sources) if pair is not None]
-
-
-def _verify(
-    run: Run, restored: Sequence[tuple[StoreBackups, Restored]], at: datetime, *, is_older: bool = False
-) -> dict[str, list[Beat]]:
-    """Verify each restored store with its own checks, the baseline and its heartbeats; return the heartbeats."""
-    before, after = None, None
-    with run.phase("expectations"):
-        before, after = baseline.around(run.kit.vault, at)
-    chains: dict[str, list[Beat]] = {}
-    described = before or after
-    if described is None:
-        return chains  # nothing can be queried without the database names
-    if before is None:
-        run.notes.append(f"there is no baseline from before {at:%Y-%m-%d %H:%M:%S}Z, so schemas were not compared")
-    site = described.site
-
-    def verify(pair: tuple[StoreBackups, Restored]) -> None:
-        backups, copy = pair
-        subject = f"{copy.store}/{copy.source}"
-        with run.phase("verify", subject):
-            for defect in backups.check(copy):
-                run.add_defect(defect.code, defect.subject, defect.text)
-            for name, shape in backups.shapes(copy, site).items():
-                known = before.shapes.get(name) if before else None
-                later = after.shapes.get(name) if after else None
-                for defect in compare(subject, known, later, shape) if known is not None else ():
-                    run.add_defect(defect.code, defect.subject, defect.text)
-            beats = backups.heartbeats(copy, site)
-            if beats == [] and is_older and before is None:
-                run.notes.append(f"{subject} was backed up before the heartbeat service first ran")
-            elif beats is not None:
-                chains[subject] = beats
-                _verify_beats(run, copy, beats)
-            else:
-                run.reached[copy.store] = copy.at
-
-    _in_parallel(verify, restored)
-    _verify_target(run, restored, chains, at)
-    return chains
-
-
-def _verify_beats(run: Run, copy: Restored, beats: Sequence[Beat]) -> None:
-    subject = f"{copy.store}/{copy.source}"
-    verdict = validate_chain(subject, beats)
-    if verdict.problem:
-        run.add_defect("broken_chain", subject, verdict.problem)
-    if verdict.last is not None:
-        known = run.reached.get(copy.store)
-        run.reached[copy.store] = min(known, verdict.last.at) if known else verdict.last.at
-
-
-def _verify_target(run: Run, restored: Sequence[tuple[StoreBackups, Restored]], chains: Chains, at: datetime) -> None:
-    """Check that each store was restored exactly to the target: nothing after it, and nothing missing before it.
-
-    The expected heartbeats are those of the store that reaches furthest.
-    """
-    everywhere = {beat.seq: beat for beats in chains.values() for beat in beats if beats}
-    for _, copy in restored:
-        subject = f"{copy.store}/{copy.source}"
-        beats = chains.get(subject)
-        if not beats:
-            continue
-        # A Redis snapshot has writes up to the end of its backup; by default, each master waits 5 s before it starts.
-        if beats[-1].at > max(at, cast(datetime, copy.facts.get("ended_at", at))):
-            late = (beats[-1].at - at).total_seconds()
-            run.add_defect("overshoot", subject, f"it has a write {late:.3f} s after the target {at.isoformat()}")
-        due = max((beat.seq for beat in everywhere.values() if beat.at <= copy.at), default=0)
-        if due - beats[-1].seq > LAG_BEATS and copy.at <= at:
-            text = f"it ends {due - beats[-1].seq} heartbeats before the target {copy.at.isoformat()}"
-            run.add_defect("undershoot", subject, text)
-
-
-def _find_common(run: Run, chains: Chains) -> Beat | None:
-    """Find the newest heartbeat that all stores share. Different histories are a defect."""
-    if not chains:
-        return None
-    common, problem = common_beat(chains)
-    if problem:
-        run.add_defect("no_common_point", " and ".join(chains), problem)
-    return common
-
-
-def _try_older(run: Run, point: RecoveryPoint, sources: Sequence[StoreBackups], newest: Chains) -> None:
-    """Restore an older recovery point too: that the latest one works says nothing about the rest of the window.
-
-    Its heartbeats must match those of the same time in the latest restore.
-    """
-    with ExitStack() as servers, run.phase(f"{point.pick} point", f"{point.at:%Y-%m-%d %H:%M:%S}Z"):
-        restored = _restore_all(run, servers, sources, point.at)
-        before = len(run.defects)
-        reached = dict(run.reached)
-        chains = _verify(run, restored, point.at, is_older=True)
-        run.reached = reached  # the RPO refers to the latest point
-        _find_common(run, chains)
-        for subject, beats in chains.items():
-            expected = {beat.seq: beat for beat in newest.get(subject, ())}
-            other = [beat.seq for beat in beats if beat.seq in expected and expected[beat.seq] != beat]
-            if other:
-                run.add_defect("other_history", subject, f"heartbeat {other[0]} differs from the latest restore")
-        if len(run.defects) == before:
-            run.notes.append(f"the {point.pick} point, {point.at:%Y-%m-%d %H:%M:%S}Z, was restored and verified")
-
-
-# -- probing and reporting -----------------------------------------------------------------------------------------
-
-
-def _probe_all(run: Run, restored: Sequence[Restored]) -> None:
-    """Run each component's probes on the restored stores. The end of its last probe determines its RTO."""
-    copies = {copy.store: copy for copy in restored}
-    probes = run.scope.probes
-    run.failed.update(probe.component for probe in probes if not probe.stores <= copies.keys())
-    runnable = [probe for probe in probes if probe.stores <= copies.keys()]
-    if not runnable:
-        return
-    with run.phase("open"):
-        with open_restored(baseline.newest(run.kit.vault).site, restored) as stores:
-            for probe in runnable:
-                _probe(run, RestoredPlatform(stores, copies, run.objective.rto), probe)
-        return
-    run.failed.update(probe.component for probe in runnable)
-
-
-def _probe(run: Run, platform: RestoredPlatform, probe: Probe) -> None:
-    subject, answer, seconds = f"{probe.component}: {probe.name}", "", 0.0
-    is_timed = run.incident is Incident.PERFORMANCE_DEGRADATION
-    with run.phase("ask", subject):
-        try:
-            for _ in range(2 if is_timed else 1):  # the first run includes connecting and a cold cache
-                began = time.monotonic()
-                answer = run_probe(platform, probe)
-                seconds = time.monotonic() - began
-        except BadProbe as exc:
-            # A table that the baseline has and the restore lacks is the restore's fault.
-            is_lost = any(defect.code in LOST for defect in run.defects)
-            run.add_defect("failed_verification" if is_lost else BAD_PROBE, subject, exc.cause if is_lost else str(exc))
-        except errors.TimedOut as exc:
-            run.add_defect("slow_probe", subject, str(exc))
-    if not answer:
-        run.failed.add(probe.component)
-        return
-    if is_timed and timedelta(seconds=seconds) > run.kit.objectives.probe:
-        run.add_defect("slow_probe", probe.component, f"{probe.name}: {seconds:.2f} s")
-    _, answers = run.answered.get(probe.component, (0.0, []))
-    run.answered[probe.component] = (run.elapsed(), [*answers, f"{probe.name}: {answer} ({seconds:.2f} s)"])
+# -- reporting -----------------------------------------------------------------------------------------------------
 
 
 def _report(run: Run, points: Sequence[RecoveryPoint], common: Beat | None) -> DrillReport:
@@ -343,7 +310,7 @@ def _report(run: Run, points: Sequence[RecoveryPoint], common: Beat | None) -> D
         is_back = probed is not None and component not in run.failed
         rto = waited + run.kit.objectives.detection + timedelta(seconds=probed[0]) if is_back and probed else None
         text = "; ".join(probed[1]) if probed else "no probe succeeded"
-        rpo = _rpo(run, component)
+        rpo = _rpo(run, component) if is_back else None
         measured.append(Measured(component, is_back, rto, rpo, run.objective.rto, run.objective.rpo, text))
     _note_snapshots(run)
     return DrillReport(

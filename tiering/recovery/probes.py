@@ -6,6 +6,8 @@ of the built-in components (`policy/probes.py`).
 
 from __future__ import annotations
 
+import logging
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -20,14 +22,15 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan import audit as chain
 from tiering.lifecycle.plan.fsck import Code
-from tiering.model import Form
+from tiering.model import Form, StorageClass
 from tiering.model.backup import StoreName
-from tiering.model.recovery import Probe, ProbeQuery
+from tiering.model.recovery import Objectives, Probe, ProbeQuery
 from tiering.model.text import plural
 from tiering.policy import probes as built_in
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.query.plan.syntax import BadQuery
+from tiering.recovery.plan.drill import key_of_query
 from tiering.recovery.stores import probes as statements
 from tiering.recovery.stores import queries
 from tiering.recovery.stores.queries import Answer
@@ -35,6 +38,10 @@ from tiering.settings import Settings
 from tiering.stores.ledger import audit
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.opening import Stores, open_stores
+
+log = logging.getLogger(__name__)
+
+COUNT_TIMEOUT = timedelta(seconds=10)
 
 NOWHERE = SecretStr("postgresql://nobody@127.0.0.1:1/nowhere")
 """The URL of a server that was not restored: connections are refused immediately."""
@@ -75,22 +82,50 @@ def open_restored(site: Mapping[str, str], copies: Sequence[Restored]) -> Iterat
         yield replace(stores, is_reconciling=True)
 
 
-def run_probe(platform: RestoredPlatform, probe: Probe) -> str:
-    """Run one probe and return a summary of its result.
+def run_probe(platform: RestoredPlatform, probe: Probe) -> Answer:
+    """Run one probe. The answer of a built-in one has only a summary.
 
     Raises:
         BadProbe: the server rejected the query itself.
         TimedOut: the query was stopped.
-        TieringError: a server failed, or the result is wrong.
+        TieringError: a server failed, or the result of a built-in probe is wrong.
     """
     redis = platform.copies[StoreName.REDIS].url if StoreName.REDIS in probe.stores else NOWHERE
-    if probe.query is None:
-        return statements.write_to_redis(redis) if StoreName.REDIS in probe.stores else _BY_NAME[probe.name](platform)
-    answer = ask(platform.stores, redis, probe.query, platform.timeout)
-    if answer.rows < probe.query.rows_min:
-        cause = f"it returned {plural(answer.rows, 'row')}, and min_rows is {probe.query.rows_min}"
-        raise errors.VerificationError("probe", probe.query.store, cause)
-    return answer.summary or plural(answer.rows, "row")
+    if probe.query is not None:
+        return ask(platform.stores, redis, probe.query, platform.timeout)
+    if StoreName.REDIS in probe.stores:
+        return Answer(0, statements.write_to_redis(redis))
+    return Answer(0, _BY_NAME[probe.name](platform))
+
+
+def count_rows(stores: Stores, objectives: Objectives, known: Mapping[str, int] | None) -> dict[str, int]:
+    """Run the probes that have `min_rows` on the primary; return their rows, at most `min_rows`, by `key_of_query`.
+
+    To spare the primary, a probe that reached `min_rows` in `known` is not run again, and the others are stopped after
+    `COUNT_TIMEOUT`. Without `known`, all are run with their own timeouts. One that fails is left out.
+    """
+    counts: dict[str, int] = {}
+    for tier in objectives.tiers:
+        for read in (probe.query for probe in tier.probes if probe.query and probe.query.rows_min):
+            key = key_of_query(read)
+            if (known or {}).get(key) == read.rows_min or _may_thaw(stores, read):
+                counts[key] = read.rows_min
+                continue
+            limited = read if known is None else replace(read, timeout=COUNT_TIMEOUT)
+            try:
+                counts[key] = min(ask(stores, stores.heat.url or NOWHERE, limited, tier.rto).rows, read.rows_min)
+            except errors.TimedOut:
+                counts[key] = read.rows_min  # a slow query has rows to read, and must not be repeated
+            except errors.TieringError as exc:
+                log.debug("the rows of a probe were not counted on the primary: %s", exc)
+    return counts
+
+
+def _may_thaw(stores: Stores, read: ProbeQuery) -> bool:
+    """Return whether a query names a dataset in deep archive: reading it would request a restore, which is charged."""
+    words = set(re.findall(r"\w+", read.text.lower())) if read.store is StoreName.LAKE else set()
+    named = [dataset for dataset in stores.policies.datasets if dataset.name in words]
+    return any(StorageClass.DEEP_ARCHIVE in dict(dataset.storage) for dataset in named)
 
 
 def ask(stores: Stores, redis: SecretStr, read: ProbeQuery, timeout: timedelta, *, is_dry: bool = False) -> Answer:

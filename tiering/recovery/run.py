@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
@@ -18,6 +19,8 @@ from tiering.model.recovery import Defect, Incident, Objective, Objectives, Phas
 
 log = logging.getLogger(__name__)
 
+_stage_defects: ContextVar[list[Defect] | None] = ContextVar("defects of the running stage", default=None)
+
 
 @dataclass(frozen=True)
 class Kit:
@@ -26,6 +29,8 @@ class Kit:
     Attributes:
         cadence: the backup interval of each store, according to the policy.
         unarchived: the stores that could have PITR, but that the policy backs up without their WAL or oplog.
+        await_baseline: returns when the primary's current baseline is in the vault, or cannot be saved.
+        recount: runs the probes with `min_rows` on the primary, if it is reachable, and saves a baseline with the rows.
     """
 
     vault: Vault
@@ -33,6 +38,8 @@ class Kit:
     objectives: Objectives
     cadence: Mapping[StoreName, timedelta]
     unarchived: frozenset[StoreName] = frozenset()
+    await_baseline: Callable[[], None] = lambda: None
+    recount: Callable[[], None] = lambda: None
 
 
 @dataclass(kw_only=True)
@@ -51,9 +58,22 @@ class Findings:
 
     def add_defect(self, code: str, subject: str, text: str) -> None:
         """Record a defect."""
+        defect = Defect(code, subject, " ".join(text.split()))
         with self.lock:
-            self.defects.append(Defect(code, subject, " ".join(text.split())))
+            self.defects.append(defect)
+        if (of_stage := _stage_defects.get()) is not None:
+            of_stage.append(defect)
         log.warning("drill: %s: %s: %s", code, subject, text)
+
+    @contextmanager
+    def stage(self) -> Iterator[list[Defect]]:
+        """Yield the list of the defects that this thread records in the block. Other stages may run meanwhile."""
+        defects: list[Defect] = []
+        token = _stage_defects.set(defects)
+        try:
+            yield defects
+        finally:
+            _stage_defects.reset(token)
 
     @contextmanager
     def phase(self, name: str, subject: str = "", code: str = "") -> Iterator[None]:
@@ -64,10 +84,14 @@ class Findings:
         except errors.TieringError as exc:
             self.add_defect(code or code_of(exc), subject or name, str(exc))
         finally:
-            ended = self.elapsed()
-            with self.lock:
-                self.phases.append(Phase(name, subject, round(ended - began, 3), round(ended, 3)))
-            log.info("drill: %s %s: %.1f s", name, subject, ended - began)
+            self.end_phase(name, subject, began)
+
+    def end_phase(self, name: str, subject: str, began: float) -> None:
+        """Record a phase that began at `elapsed()` seconds and ends now."""
+        ended = self.elapsed()
+        with self.lock:
+            self.phases.append(Phase(name, subject, round(ended - began, 3), round(ended, 3)))
+        log.info("drill: %s %s: %.1f s", name, subject, ended - began)
 
 
 @dataclass

@@ -24,7 +24,7 @@ from tiering.backup.stores.postgres.programs import PgTools, find_programs
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
-from tiering.model.recovery import Component, DrillReport, Measured, Phase, Recovery, RegionIncident
+from tiering.model.recovery import Component, DrillReport, Measured, Phase, Recovery, RegionIncident, StageOutcome
 from tiering.model.regions import Copy, Picture, RegionPolicy, Role
 from tiering.model.text import plural
 from tiering.recovery.run import Findings
@@ -49,6 +49,7 @@ BUCKETS = ("lake", "files", "backups")
 AGAIN_SECONDS = 1.0
 SHOWN = 10
 NOT_CLONED = "a clone of PostgreSQL was promoted; the MongoDB and Redis replicas are advancing and were not promoted"
+NOT_ATTEMPTED = StageOutcome("not attempted because of earlier defects", is_skipped=True)
 FILES = "application_data"
 """It gets one heartbeat a minute. Having the newest is enough, because its objects are also compared one by one."""
 
@@ -99,57 +100,107 @@ class _Prefixed:
         self.records.discard([self.prefix + name for name in names])
 
 
-def drill_regions(settings: Settings, now: datetime, ttl: timedelta = TTL) -> DrillReport | None:
-    """Drill a failover from the current primary to the next region; None if no other region has databases.
+class FailoverDrill:
+    """The stages of one failover drill, in the order of their definition. Defects go into the report."""
 
-    Defects go into the report.
+    def __init__(self, settings: Settings, drill: _Drill, began_at: datetime) -> None:
+        self._settings, self._drill, self._began_at = settings, drill, began_at
+        self._places = load_places(settings, drill.policy)
+        self._run = Findings()
+        self._lags: dict[str, timedelta | None] = {}
+        self._mirrors: dict[str, Mirror] = {}
+        self._took: timedelta | None = None
+
+    def check_replicas(self) -> StageOutcome:
+        """Check that every replica receives the primary's writes, and measure its lag."""
+        with self._run.stage() as defects, self._run.phase("follow", self._drill.to):
+            self._lags = _check_replicas(self._run, self._drill)
+        return StageOutcome(f"{plural(len(self._lags), 'replica')} in {self._drill.to}", tuple(defects))
+
+    def check_guard(self) -> StageOutcome:
+        """Check that a lost primary would be fenced."""
+        with self._run.stage() as defects, self._run.phase("guard", self._drill.policy.witness, "witness_unwritable"):
+            _check_guard(self._run, self._drill)
+        return StageOutcome(f"the guard of {self._drill.old} renews its lease", tuple(defects))
+
+    def find_mirrors(self) -> tuple[tuple[str, ...], StageOutcome]:
+        """Return the names of the mirrored buckets. One that should be mirrored and is not is a defect."""
+        run, old, to = self._run, self._drill.old, self._drill.to
+        with run.stage() as defects, run.phase("buckets", to, "no_mirror"):
+            self._mirrors = {mirror.pair.name: mirror for mirror in mirrors_of(self._settings, old, to)}
+            for name in sorted({*BUCKETS} - self._mirrors.keys()):
+                if text := why_unmirrored(name, self._places[old], self._places[to]):
+                    run.add_defect("no_mirror", f"{to}, {name}", text)
+        return tuple(self._mirrors), StageOutcome(", ".join(self._mirrors), tuple(defects))
+
+    def compare_bucket(self, name: str) -> StageOutcome:
+        """Check that the mirror of a bucket has every object."""
+        with self._run.stage() as defects, self._run.phase("compare", f"{self._drill.to}, {name}"):
+            _compare(self._run, self._drill, self._mirrors[name])
+        return StageOutcome("the mirror has every object", tuple(defects))
+
+    def check_privileges(self) -> StageOutcome:
+        """Check the privileges and preconditions of a switchover, unless there are defects already."""
+        run, drill = self._run, self._drill
+        if run.defects:
+            return NOT_ATTEMPTED
+        with run.stage() as defects, run.phase("preflight", drill.to):
+            for subject, cause in find_obstacles(self._places, drill.lease, drill.old, drill.to, is_planned=True):
+                run.add_defect("switch_refused", subject, cause)
+        return StageOutcome("nothing prevents a switchover", tuple(defects))
+
+    def fail_over(self) -> StageOutcome:
+        """Fail over to clones of the replicas, unless there are defects already. The clones are stopped again."""
+        run, drill = self._run, self._drill
+        if run.defects:
+            run.notes.append("the failover was not attempted because of these defects")
+            return NOT_ATTEMPTED
+        with run.stage() as defects, run.phase("fail over", drill.to, "failover_failed"):
+            self._took = _fail_over(run, drill, _clones(self._settings, self._places[drill.to]), self._began_at)
+            run.notes.append(NOT_CLONED)
+        return StageOutcome(NOT_CLONED, tuple(defects))
+
+    def report(self) -> DrillReport:
+        """Compare the measurements with the policy's limits."""
+        return _report(self._run, self._drill, self._began_at, self._lags, self._took)
+
+
+@contextmanager
+def open_drill(settings: Settings, now: datetime, ttl: timedelta = TTL) -> Iterator[FailoverDrill | None]:
+    """Prepare to drill a failover from the current primary to the next region; None if no other region has databases.
 
     Raises:
         SettingsError: the witness is not configured.
     """
     policy = find_regions(settings)
     if policy is None:
-        return None
+        yield None
+        return
     old, places = collect_status(settings, policy).primary or policy.primary, load_places(settings, policy)
     others = (name for name in (*policy.backups, policy.primary) if name != old and name in places)
     to = next((name for name in others if places[name].hot_pg_url), None)
     if to is None:
-        return None
+        yield None
+        return
     lease = open_failover(settings, policy, to, _discard_message, ttl).lease
     with open_probes(settings, policy) as probes:
         drill = _Drill(policy, old, to, lambda: poll_regions(policy, probes, datetime.now(UTC)), lease)
-        return _run(settings, drill, places[to], now)
+        yield FailoverDrill(settings, drill, now)
 
 
-def _run(settings: Settings, drill: _Drill, region: RegionSettings, began_at: datetime) -> DrillReport:
-    run = Findings()
-    lags: dict[str, timedelta | None] = {}
-    with run.phase("follow", drill.to):
-        lags = _check_replicas(run, drill)
-    with run.phase("guard", drill.policy.witness, "witness_unwritable"):
-        _check_guard(run, drill)
-    mirrors: Sequence[Mirror] = ()
-    with run.phase("buckets", drill.to, "no_mirror"):
-        mirrors = mirrors_of(settings, drill.old, drill.to)
-        for name in sorted({*BUCKETS} - {mirror.pair.name for mirror in mirrors}):
-            if text := why_unmirrored(name, load_places(settings, drill.policy)[drill.old], region):
-                run.add_defect("no_mirror", f"{drill.to}, {name}", text)
-    for mirror in mirrors:
-        with run.phase("compare", f"{drill.to}, {mirror.pair.name}"):
-            _compare(run, drill, mirror)
-    if not run.defects:
-        with run.phase("preflight", drill.to):
-            places = load_places(settings, drill.policy)
-            for subject, cause in find_obstacles(places, drill.lease, drill.old, drill.to, is_planned=True):
-                run.add_defect("switch_refused", subject, cause)
-    took = None
-    if run.defects:
-        run.notes.append("the failover was not attempted because of these defects")
-    else:
-        with run.phase("fail over", drill.to, "failover_failed"):
-            took = _fail_over(run, drill, _clones(settings, region), began_at)
-    run.notes += [NOT_CLONED] if took else []
-    return _report(run, drill, began_at, lags, took)
+def drill_regions(settings: Settings, now: datetime, ttl: timedelta = TTL) -> DrillReport | None:
+    """Run all stages of a failover drill; see `open_drill`."""
+    with open_drill(settings, now, ttl) as drill:
+        if drill is None:
+            return None
+        drill.check_replicas()
+        drill.check_guard()
+        buckets, _ = drill.find_mirrors()
+        for bucket in buckets:
+            drill.compare_bucket(bucket)
+        drill.check_privileges()
+        drill.fail_over()
+        return drill.report()
 
 
 def _check_replicas(run: Findings, drill: _Drill) -> dict[str, timedelta | None]:
@@ -276,7 +327,7 @@ def _report(
             COMPONENTS[store.partition("/")[0]],
             took is not None,
             took,
-            lag,
+            None if took is None else lag,
             drill.policy.failover,
             drill.policy.lag,
             store,

@@ -4,7 +4,7 @@ One class `telemetry` with one dataset and its own suite, on PostgreSQL and S3 a
 that has another project on it. A stock worker then runs every run that the schedules give for a Sunday, in order and
 without the pauses between them, while an application inserts rows. `--sample` runs each deployment only once.
 
-A run that is not Completed, an alert, a wrong row, a word about MongoDB or Redis, and any change to the other project
+A run that does not complete, an alert, a wrong row, a word about MongoDB or Redis, and any change to the other project
 are problems.
 """
 
@@ -165,7 +165,7 @@ class Day:
         state = api.find("/flow_runs", run)["state"]
         self.runs[name] += 1
         print(f"{at:%H:%M} {name}: {state['name']}: {state['message']}", flush=True)
-        if state["name"] != "Completed":
+        if state["name"] not in ("Completed", "Skipped"):
             self.problems.append(f"{name}: {state['name']}: {state['message']}")
 
     def watch_alerts(self, url: str) -> None:

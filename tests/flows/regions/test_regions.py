@@ -56,7 +56,7 @@ def lost(own: Settings, stack: Stack, monkeypatch: pytest.MonkeyPatch, tmp_path:
 def test_flows_do_nothing_with_a_single_region(own: Settings) -> None:
     for run in (replication, partial(failover, WEST), failback, region_drill):
         state = run(return_state=True)
-        assert (state.is_completed(), state.message) == (True, ALONE)
+        assert (state.is_completed(), state.name, state.message) == (True, "Skipped", ALONE)
 
 
 def test_failover_waits_for_the_confirmation_phrase(lost: Settings) -> None:

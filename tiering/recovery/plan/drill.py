@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 
 from tiering.model.backup import StoreName
-from tiering.model.recovery import Incident, Objective, Pick, Probe, Recovery, RecoveryPoint, Scope, Window
+from tiering.model.recovery import Incident, Objective, Pick, Probe, ProbeQuery, Recovery, RecoveryPoint, Scope, Window
 
 # -- what to restore -----------------------------------------------------------------------------------------------
 
@@ -46,6 +46,22 @@ def scope_of(
 
 def _components(probes: Sequence[Probe]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(str(probe.component) for probe in probes))
+
+
+# -- how many rows a probe must find ---------------------------------------------------------------------------------
+
+
+def key_of_query(query: ProbeQuery) -> str:
+    """Identify a probe's query in baselines, so that the rows of an edited query are counted again."""
+    return hashlib.sha256(f"{query.store} {query.database} {query.rows_min} {query.text}".encode()).hexdigest()[:16]
+
+
+def rows_expected(counts: Sequence[Mapping[str, int]], key: str) -> int | None:
+    """Return the fewest rows that a query had on the primary around a recovery target; None if it was never run there.
+
+    A count that changed between two baselines did so at an unknown time, possibly after the target.
+    """
+    return min((rows[key] for rows in counts if key in rows), default=None)
 
 
 # -- which recovery points -----------------------------------------------------------------------------------------

@@ -1,0 +1,228 @@
+"""The stores of a drill at one recovery point: restore them to scratch servers, verify, compare and probe them."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from datetime import datetime, timedelta
+from typing import cast
+
+from tiering import errors
+from tiering.backup.interface import Restored, StoreBackups
+from tiering.backup.plan.heartbeat import common_beat, validate_chain
+from tiering.model.recovery import Beat, Incident, Pick, Probe, RecoveryPoint
+from tiering.model.text import plural
+from tiering.recovery import baseline
+from tiering.recovery.baseline import Baseline
+from tiering.recovery.plan.drill import key_of_query, rows_expected
+from tiering.recovery.plan.report import BAD_PROBE
+from tiering.recovery.plan.shapes import compare
+from tiering.recovery.probes import RestoredPlatform, open_restored, run_probe
+from tiering.recovery.run import Run
+from tiering.recovery.stores.queries import Answer, BadProbe
+
+LAG_BEATS = 2
+"""How many heartbeats a restore may end before its target: one is being written, and one is being archived."""
+
+LOST = ("lost_table", "lost_role", "lost_grant", "missing_extension")
+"""The defects of a restore that can make a server reject a correct query."""
+
+
+class RestoredPoint:
+    """The scratch servers of one recovery point. What is wrong with them becomes a defect of the run.
+
+    Older points are restored too, because a latest one that works says nothing about the rest of the window.
+
+    Attributes:
+        copies: the restored stores, by source.
+        chains: the heartbeats of each verified source that has any.
+        common: the newest heartbeat that all of them share, after `compare`.
+    """
+
+    def __init__(self, run: Run, point: RecoveryPoint) -> None:
+        self.copies: dict[str, Restored] = {}
+        self.chains: dict[str, list[Beat]] = {}
+        self.common: Beat | None = None
+        self._run, self._point, self._is_latest = run, point, point.pick is Pick.LATEST
+        self._backups: dict[str, StoreBackups] = {}
+        self._servers, self._lock = ExitStack(), threading.Lock()
+        self._baselines: tuple[Baseline | None, Baseline | None] | None = None
+        self._platform: RestoredPlatform | None = None
+        self._began, self._defects_before = run.elapsed(), len(run.defects)
+
+    def close(self) -> None:
+        """Stop the scratch servers, and remove their files."""
+        self._servers.close()
+
+    def restore(self, backups: StoreBackups) -> Restored | None:
+        """Restore one source; return None if that fails."""
+        with self._run.phase("restore", backups.subject), ExitStack() as started:
+            at = self._run.ends.get(backups.subject, self._point.at)
+            copy = started.enter_context(backups.restore_to_scratch(at))
+            with self._lock:
+                self._servers.push(started.pop_all())
+                self.copies[backups.subject], self._backups[backups.subject] = copy, backups
+        return self.copies.get(backups.subject)
+
+    def verify(self, source: str) -> None:
+        """Verify a restored source with its own checks, the baseline and its heartbeats."""
+        run, backups, copy = self._run, self._backups[source], self.copies[source]
+        before, after = self._read_baselines()
+        described = before or after
+        if described is None:
+            return  # nothing can be queried without the database names
+        with run.phase("verify", source):
+            for defect in backups.check(copy):
+                run.add_defect(defect.code, defect.subject, defect.text)
+            for name, shape in backups.shapes(copy, described.site).items():
+                known = before.shapes.get(name) if before else None
+                later = after.shapes.get(name) if after else None
+                for defect in compare(source, known, later, shape) if known is not None else ():
+                    run.add_defect(defect.code, defect.subject, defect.text)
+            beats = backups.heartbeats(copy, described.site)
+            if beats is None:
+                self._note_reach(copy, copy.at)
+            elif not beats and not self._is_latest and before is None:
+                run.notes.append(f"{source} was backed up before the heartbeat service first ran")
+            else:
+                self.chains[source] = beats
+                verdict = validate_chain(source, beats)
+                if verdict.problem:
+                    run.add_defect("broken_chain", source, verdict.problem)
+                if verdict.last is not None:
+                    self._note_reach(copy, verdict.last.at)
+
+    def compare(self, latest: RestoredPoint) -> Beat | None:
+        """Check the verified sources against the target, each other and the latest restore; return `common`."""
+        run, chains = self._run, dict(sorted(self.chains.items()))
+        _verify_target(run, self.copies, chains, self._point.at)
+        if chains:
+            self.common, problem = common_beat(chains)
+            if problem:
+                run.add_defect("no_common_point", " and ".join(chains), problem)
+        if self._is_latest:
+            return self.common
+        for source, beats in chains.items():
+            expected = {beat.seq: beat for beat in latest.chains.get(source, ())}
+            if other := [beat.seq for beat in beats if expected.get(beat.seq, beat) != beat]:
+                run.add_defect("other_history", source, f"heartbeat {other[0]} differs from the latest restore")
+        name, moment = f"{self._point.pick} point", f"{self._point.at:%Y-%m-%d %H:%M:%S}Z"
+        if len(run.defects) == self._defects_before:
+            run.notes.append(f"the {name}, {moment}, was restored and verified")
+        run.end_phase(name, moment, self._began)
+        return self.common
+
+    def probe(self, probes: Sequence[Probe]) -> None:
+        """Run probes. A component has failed if one of its probes does, or needs a store that was not restored."""
+        restored = {copy.store for copy in self.copies.values()}
+        for probe in probes:
+            platform = self._open_platform() if probe.stores <= restored else None
+            if platform is None:
+                self._run.failed.add(probe.component)
+            else:
+                _probe(self._run, platform, probe)
+
+    def _read_baselines(self) -> tuple[Baseline | None, Baseline | None]:
+        """Return the baselines before and after this point, which are read once."""
+        run, at = self._run, self._point.at
+        with self._lock:
+            if self._baselines is None:
+                self._baselines = None, None
+                with run.phase("expectations"):
+                    run.kit.await_baseline()
+                    self._baselines = baseline.around(run.kit.vault, at)
+                    if self._baselines[0] is None:
+                        moment = f"{at:%Y-%m-%d %H:%M:%S}Z"
+                        run.notes.append(f"there is no baseline from before {moment}, so schemas were not compared")
+            return self._baselines
+
+    def _note_reach(self, copy: Restored, at: datetime) -> None:
+        """Record up to when a store has its data, for the RPO: that of the latest point, and of its oldest source."""
+        if self._is_latest:
+            with self._run.lock:
+                self._run.reached[copy.store] = min(self._run.reached.get(copy.store, at), at)
+
+    def _open_platform(self) -> RestoredPlatform | None:
+        if self._platform is None:
+            with self._run.phase("open"):
+                copies = [copy for _, copy in sorted(self.copies.items())]
+                stores = self._servers.enter_context(open_restored(baseline.newest(self._run.kit.vault).site, copies))
+                by_store = {copy.store: copy for copy in copies}
+                self._platform = RestoredPlatform(stores, by_store, self._run.objective.rto)
+        return self._platform
+
+
+def _verify_target(run: Run, copies: Mapping[str, Restored], chains: Mapping[str, list[Beat]], at: datetime) -> None:
+    """Check that each store was restored exactly to the target: nothing after it, and nothing missing before it.
+
+    The expected heartbeats are those of the store that reaches furthest.
+    """
+    everywhere = {beat.seq: beat for beats in chains.values() for beat in beats}
+    for source, beats in chains.items():
+        if not beats:
+            continue
+        copy = copies[source]
+        # A Redis snapshot has writes up to the end of its backup; by default, each master waits 5 s before it starts.
+        if beats[-1].at > max(at, cast(datetime, copy.facts.get("ended_at", at))):
+            late = (beats[-1].at - at).total_seconds()
+            run.add_defect("overshoot", source, f"it has a write {late:.3f} s after the target {at.isoformat()}")
+        due = max((beat.seq for beat in everywhere.values() if beat.at <= copy.at), default=0)
+        if due - beats[-1].seq > LAG_BEATS and copy.at <= at:
+            text = f"it ends {due - beats[-1].seq} heartbeats before the target {copy.at.isoformat()}"
+            run.add_defect("undershoot", source, text)
+
+
+def _probe(run: Run, platform: RestoredPlatform, probe: Probe) -> None:
+    subject, text, seconds = f"{probe.component}: {probe.name}", "", 0.0
+    is_timed = run.incident is Incident.PERFORMANCE_DEGRADATION
+    with run.phase("ask", subject):
+        try:
+            for _ in range(2 if is_timed else 1):  # the first run includes connecting and a cold cache
+                began = time.monotonic()
+                answer = run_probe(platform, probe)
+                seconds = time.monotonic() - began
+        except BadProbe as exc:
+            # A table that the baseline has and the restore lacks is the restore's fault.
+            is_lost = any(defect.code in LOST for defect in run.defects)
+            run.add_defect("failed_verification" if is_lost else BAD_PROBE, subject, exc.cause if is_lost else str(exc))
+        except errors.TimedOut as exc:
+            run.add_defect("slow_probe", subject, str(exc))
+        else:
+            text = _accept(run, probe, answer, min(platform.copies[store].at for store in probe.stores))
+    if not text:
+        run.failed.add(probe.component)
+        return
+    if is_timed and timedelta(seconds=seconds) > run.kit.objectives.probe:
+        run.add_defect("slow_probe", probe.component, f"{probe.name}: {seconds:.2f} s")
+    _, answers = run.answered.get(probe.component, (0.0, []))
+    run.answered[probe.component] = (run.elapsed(), [*answers, f"{probe.name}: {text} ({seconds:.2f} s)"])
+
+
+def _accept(run: Run, probe: Probe, answer: Answer, at: datetime) -> str:
+    """Describe a probe's answer on stores that were restored to `at`.
+
+    Raises:
+        VerificationError: it has fewer rows than `min_rows`, and fewer than the primary had.
+    """
+    query, rows = probe.query, plural(answer.rows, "row")
+    if query is None or answer.rows >= query.rows_min:
+        return answer.summary or rows
+
+    def read_expected() -> int | None:
+        baselines = (*baseline.around(run.kit.vault, at), baseline.newest(run.kit.vault))
+        return rows_expected([known.probe_rows for known in baselines if known], key_of_query(query))
+
+    expected = read_expected()
+    if expected is None or answer.rows < expected:
+        run.kit.recount()  # the primary may have lost its rows too, since they were counted
+        expected = read_expected()
+    if expected is None:
+        cause = f"it returned {rows}; min_rows is {query.rows_min}, and no baseline says what the primary had"
+        raise errors.VerificationError("probe", query.store, cause)
+    if answer.rows < expected:
+        raise errors.VerificationError(
+            "probe", query.store, f"it returned {rows}, and at least {expected} on the primary"
+        )
+    return f"{rows}, as on the primary"
