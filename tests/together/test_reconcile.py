@@ -245,7 +245,7 @@ def test_the_lake_continues_in_a_bucket_of_another_name(site):
 
 
 @pytest.mark.slow
-def test_a_new_database_takes_the_lake_back_only_with_the_columns_that_wrote_it(site):
+def test_a_new_database_takes_the_lake_back_without_a_column_that_was_dropped(site):
     site.sql("ALTER TABLE hot.market_bars DROP COLUMN open CASCADE")
     with undone.in_postgres(site):
         for age in (0, 900):
@@ -256,6 +256,7 @@ def test_a_new_database_takes_the_lake_back_only_with_the_columns_that_wrote_it(
         site.set_policy(("    suite: market_bars\n", ""))
         site.move("market_bars", "hot-to-warm", "warm-to-cold")
     site.sql("DROP SCHEMA hot, warm, live, tiering, tier_trash, tiering_stage CASCADE")
+    site.ok("take-over", "--confirm", site.ok("take-over", "--json").json["phrase"])
     assert "hot.market_bars does not exist" in reconcile(site).err
 
     site.sql(
@@ -264,5 +265,6 @@ def test_a_new_database_takes_the_lake_back_only_with_the_columns_that_wrote_it(
            source text, PRIMARY KEY (symbol, market, timeframe, ts, source)) PARTITION BY RANGE (ts)"""
     )
     site.ok("install")
-    assert "under another field id" in reconcile(site).err
     assert site.tiering("sweep").code == 1
+    assert reconcile(site).code == 0
+    assert site.count("market_bars", "high = 12 AND low = 9 AND close = 11 AND source = 'test'") == 1

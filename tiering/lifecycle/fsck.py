@@ -98,8 +98,10 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
     reader = _Reader()
     all_findings += [Finding(Code.UNKNOWN_DATASET, name, text) for name, text in find_orphans(stores)]
     for dataset in moving:
-        if refusal := _find_edit(stores, dataset):
-            all_findings.append(Finding(Code.EDITED_DEFINITION, dataset.name, refusal.cause))
+        store = _TABLES if dataset.form is Form.TABLE else _DOCUMENTS
+        edits = reader.check(store, dataset.name, partial(_find_edit, stores, dataset))
+        if any(finding.code is Code.EDITED_DEFINITION for finding in edits):
+            all_findings += edits
             continue
         check = _DatasetCheck(stores, dataset, now, reader, bool(diverged))
         findings, counted = check.run()
@@ -116,11 +118,9 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
     return Checked((*all_findings, *reader.unreachable.values()), units, objects, rows)
 
 
-def _find_edit(stores: Stores, dataset: Dataset) -> errors.PolicyError | None:
-    try:
-        return find_refusal(stores, dataset)
-    except errors.TieringError:  # the dataset's check reports the store that cannot be read
-        return None
+def _find_edit(stores: Stores, dataset: Dataset) -> Iterator[Finding]:
+    if refusal := find_refusal(stores, dataset):
+        yield Finding(Code.EDITED_DEFINITION, dataset.name, refusal.cause)
 
 
 class _Reader:

@@ -15,6 +15,7 @@ from psycopg2.extensions import connection as Connection
 
 import tiering.sql
 from tiering import errors
+from tiering.lifecycle import marks
 from tiering.lifecycle.columns import Layout, read_layout, record_layout, wanted, wanted_compressed
 from tiering.lifecycle.creation import create_hot_tables
 from tiering.lifecycle.definitions.check import require_definition
@@ -73,6 +74,7 @@ def install_schemas(stores: Stores, *, repair: bool = False) -> None:
         with stores.hot.transaction("install", stores.hot.name) as connection:
             lock_name(connection, "tiering.install")
             execute(connection, tiering.sql.read("schemas"))
+    marks.notice_used_lake(stores)
 
 
 def install_tables(stores: Stores) -> None:

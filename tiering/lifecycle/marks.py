@@ -104,7 +104,10 @@ def require_readable(stores: Stores, dataset: Dataset, begin: datetime) -> None:
         NotReconciled: the stores diverge, and either history has moved rows from `begin` or later.
     """
     needs = stores_of(stores, dataset)
-    if stores.is_reconciling or not needs:
+    if stores.is_reconciling:
+        return
+    if not needs:
+        plan.require_lake_known(dataset.name, ledger.read_state(stores.warm))
         return
     own = ledger.read_horizons(stores.warm, [dataset.name])
     if own.get(dataset.name, begin) <= begin:
@@ -122,6 +125,14 @@ def stores_of(stores: Stores, dataset: Dataset) -> frozenset[str]:
     if dataset.form is Form.DOCUMENTS:
         return frozenset({HOT_MONGO, WARM_MONGO})
     return frozenset({HOT_POSTGRES} if dataset.form is Form.TABLE and not stores.is_one_database else ())
+
+
+def notice_used_lake(stores: Stores) -> None:
+    """Stop reads until the stores are reconciled, if a ledger that has never had a dataset meets a lake with rows."""
+    if ledger.is_unused(stores.warm):
+        check = _Check(stores, only={LAKE})
+        if any(divergence.kind is Kind.AHEAD for divergence in check.found):
+            ledger.record(stores.warm, [plan.NEW_LEDGER], check.state.settled)
 
 
 def declare(stores: Stores, reason: str) -> None:

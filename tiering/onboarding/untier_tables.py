@@ -31,6 +31,7 @@ from tiering.stores.postgres.connection import execute_format, fetch_value, iden
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.rows import sealed
 from tiering.stores.postgres.rows.catalog import moves_by_rows
+from tiering.stores.postgres.sequences import advance_sequences
 
 
 def list_sealed(stores: Stores, dataset: Dataset) -> list[tuple[Unit, int]]:
@@ -130,6 +131,7 @@ def finish(stores: Stores, dataset: Dataset, unit: Unit) -> str:
         return ""
     with stores.hot.transaction("inspect", dataset.name) as connection:
         is_by_rows = moves_by_rows(connection, dataset)
+        advance_sequences(connection, dataset.hot_table, table)  # they start anew in a table that was created again
     return (give_back(stores, dataset, table) if is_by_rows else reattach(stores, dataset, unit, table)).problem
 
 

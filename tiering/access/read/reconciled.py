@@ -50,7 +50,12 @@ class Reconciled:
         self._documents = {HOT_MONGO: (hot_documents, "hot"), WARM_MONGO: (warm_documents, "warm")}
 
     async def require_definition(self, dataset: Dataset, seconds: float) -> None:
-        """Raise PolicyError if rows have moved under another definition. Remembered until a unit moves."""
+        """Check that the ledger knows a dataset as the policy defines it. A pass is remembered until a unit moves.
+
+        Raises:
+            PolicyError: rows have moved under another definition.
+            NotReconciled: the ledger is newer than the lake.
+        """
         if dataset.name in (defined := self._directory.defined):
             return
         try:
@@ -66,6 +71,9 @@ class Reconciled:
         elif own is None and any(name == dataset.name or not policies.dataset(name) for name in unpinned):
             with suppress(errors.AccessDenied):  # the evidence is in tables that a client need not be able to read
                 await self._threads.read(lambda stores, _: require_definition(stores, dataset))
+        if dataset.state == "moves" and dataset.form is Form.TABLE and self._hot is self._ledger:
+            with suppress(errors.AccessDenied):  # in one database, a client need not be able to read the marks
+                plan.require_lake_known(dataset.name, (await self._read_ledger([], seconds))[0])
         defined.add(dataset.name)
 
     async def require(self, dataset: Dataset, begin: datetime, end: datetime, seconds: float) -> None:

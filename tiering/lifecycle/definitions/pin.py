@@ -41,10 +41,9 @@ def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> Non
         block_new_moves(connection)
         require_harmless(stores, dataset, check.recorded, check.edits)
         if check.recorded.hot == "postgresql" and keys != {"time_zone"}:
-            with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as hot:
-                _drop_hot_companions(hot, dataset, check)
-            _drop_empty(connection, dataset, tables.warm_parent(dataset.name), tables.compressed_parent(dataset.name))
-            drop_marker(connection, dataset.name)
+            if check.recorded.source != check.present.source:
+                _release_table(stores, dataset, check.recorded.source)
+            drop_companions(stores, connection, dataset, is_child=bool(check.recorded.parent))
             if is_table and (keys & {"table", "parent"} or dataset.parent):
                 _retire_other_columns(connection, dataset, {name: pg_type for name, pg_type, _ in described})
         put_definition(connection, dataset.name, check.present)
@@ -63,18 +62,25 @@ def pin_definition(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
             put_definition(connection, dataset.name, definition)
 
 
-def _drop_hot_companions(connection: Connection, dataset: Dataset, check: DefinitionCheck) -> None:
-    """Drop the sealed parent and a child's late table, and release the table that is no longer the dataset's."""
-    late, old_table = f"hot.{dataset.name}_late", check.recorded.source
-    _drop_empty(connection, dataset, tables.sealed_parent(dataset.name), *([late] if check.recorded.parent else []))
-    if old_table != check.present.source and (default := tables.default_partition(connection, old_table)):
-        late_guard.drop_triggers(connection, default)
-        if default == late:  # the new table may need the name
-            tables.rename(connection, late, f"{old_table}_default")
+def drop_companions(stores: Stores, ledger: Connection, dataset: Dataset, *, is_child: bool) -> None:
+    """Drop the views and the empty tables of a dataset that has no rows away. The next installation creates them."""
+    late = [f"hot.{dataset.name}_late"] if is_child else []
+    with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        _drop_empty(connection, dataset, tables.sealed_parent(dataset.name), *late)
+    _drop_empty(ledger, dataset, tables.warm_parent(dataset.name), tables.compressed_parent(dataset.name))
+    drop_marker(ledger, dataset.name)
+
+
+def _release_table(stores: Stores, dataset: Dataset, table: str) -> None:
+    """Remove our triggers from the partitioned table that is no longer the dataset's."""
+    with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        if default := tables.default_partition(connection, table):
+            late_guard.drop_triggers(connection, default)
+            if default == f"hot.{dataset.name}_late":  # the new table may need the name
+                tables.rename(connection, default, f"{table}_default")
 
 
 def _drop_empty(connection: Connection, dataset: Dataset, *companions: str) -> None:
-    """Drop the live view and these tables, which the installation creates again."""
     lock_name(connection, f"tiering.redefine.{dataset.name}")
     execute_format(connection, "DROP VIEW IF EXISTS {}", f"live.{dataset.name}")
     for table in tables.existing(connection, companions):

@@ -78,6 +78,10 @@ class Divergence:
     token: str = ""
 
 
+NEW_LEDGER = Divergence(LEDGER, Kind.DECLARED, "the ledger is new, and knows none of the lake's rows", None, "new")
+"""Unlike a restored database, a new one does not have the rows of the lake's unknown units in its other tiers."""
+
+
 @dataclass(frozen=True, slots=True)
 class State:
     """What the ledger knows of the other stores.
@@ -164,6 +168,12 @@ def require_unaffected(
     horizon = max((horizons[dataset] for horizons in (own, *others) if dataset in horizons), default=None)
     if horizon and begin < horizon:
         raise refusal("read", f"{dataset} before {horizon:%Y-%m-%d %H:%M}Z", found)
+
+
+def require_lake_known(dataset: str, state: State) -> None:
+    """Raise NotReconciled if the ledger is newer than the lake, and has yet to take back its rows."""
+    if found := [divergence for divergence in state.recorded if divergence.token == NEW_LEDGER.token]:
+        raise refusal("read", dataset, found)
 
 
 def refusal(operation: str, subject: str, found: Sequence[Divergence]) -> errors.NotReconciled:

@@ -53,6 +53,13 @@ def read_state(ledger: Postgres) -> State:
     return State.from_json(rows[0][0]) if rows else State()
 
 
+def is_unused(ledger: Postgres) -> bool:
+    """Return whether the ledger has never recorded a dataset, a move or a mark."""
+    statement = """SELECT FROM tiering.dataset_definition UNION ALL SELECT FROM tiering.lake_column
+                   UNION ALL SELECT FROM tiering.move UNION ALL SELECT FROM tiering.mark LIMIT 1"""
+    return not _rows(ledger, statement)
+
+
 def known_tokens(ledger: Postgres, marks: Collection[Mark]) -> set[str]:
     """Return the tokens of those marks that the ledger has."""
     statement = "SELECT token FROM tiering.mark WHERE number = ANY(%s)"

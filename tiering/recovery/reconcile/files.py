@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import IO
@@ -15,20 +15,26 @@ import pyarrow.compute as pc
 
 from tiering import errors
 from tiering.lifecycle.columns import record_layout
+from tiering.lifecycle.definitions.check import count_dependent_units
+from tiering.lifecycle.definitions.pin import drop_companions
 from tiering.lifecycle.documents.collections import fingerprint_file
 from tiering.lifecycle.lake_file import fetched, lake_key
 from tiering.lifecycle.work import compared_columns
 from tiering.model import Column, Form, LakeColumn, StorageClass, Tier, Unit
+from tiering.recovery.plan.columns import columns_from_footers
 from tiering.recovery.plan.reconcile import LakeObject, is_named_after, renumbered
 from tiering.recovery.reconcile.run import Run
 from tiering.stores.arrow.times import times_of
 from tiering.stores.arrow.types import columns_in, fields_in
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.lake.compact import CompactedFile
-from tiering.stores.ledger.columns import known_columns, put_columns
+from tiering.stores.ledger.columns import identity_of, known_columns, put_columns, replace_columns
 from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.units import audit
 from tiering.stores.parquet import file as parquet
 from tiering.stores.parquet.description import read_footer
+from tiering.stores.postgres.partitions import column_defaults
+from tiering.stores.postgres.rows.children import hot_columns
 
 log = logging.getLogger(__name__)
 
@@ -104,6 +110,29 @@ def extract(run: Run, compacted: CompactedFile, unit: Unit) -> LakeObject | None
             stores.objects.put_new(key, part, written.size_bytes, written.sha256)
         return LakeObject(unit, stores.location(key), written.size_bytes, StorageClass.STANDARD, True)
     return None
+
+
+def seed_columns(run: Run, objects: Sequence[LakeObject]) -> None:
+    """Give a new ledger the field ids of a table's files, in place of those that its installation has counted out.
+
+    Raises:
+        SchemaMismatch: the table's columns cannot be matched with the files'. Nothing was changed.
+    """
+    stores, dataset = run.stores, run.dataset
+    objects = [lake_object for lake_object in objects if lake_object.columns]
+    with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+        described, defaults = hot_columns(connection, dataset), column_defaults(connection, dataset.hot_table)
+        source = identity_of(connection, dataset.hot_table)
+    if not objects or not described or count_dependent_units(stores, dataset.name, all_trash=True):
+        return
+    filled = {name for _, name, _, is_not_null in described if is_not_null or name in defaults}
+    columns = columns_from_footers(dataset.name, objects, [column[:3] for column in described], filled)
+    with run.transaction() as connection:
+        drop_companions(stores, connection, dataset, is_child=bool(dataset.parent))  # their comments have the old ids
+        replace_columns(connection, dataset.name, source, columns)
+        for footer in sorted({lake_object.columns for lake_object in objects}):  # readers look up earlier names there
+            field_ids = {str(field_id): f"{name} {pg_type}" for field_id, name, pg_type in footer}
+            audit(connection, run.actor, "columns", dataset.name, None, {"field_ids": field_ids, "problems": []})
 
 
 def _stored(run: Run) -> tuple[Column, ...]:

@@ -16,13 +16,13 @@ from tiering.lifecycle.columns import initial_defaults, read_layout
 from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.late_writes import follow_ledger
 from tiering.lifecycle.plan.grid import overlapping
-from tiering.lifecycle.plan.marks import HOT_POSTGRES
+from tiering.lifecycle.plan.marks import HOT_POSTGRES, NEW_LEDGER
 from tiering.lifecycle.stored_rows import copy_rows
 from tiering.model import Column, Tier, Unit
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, LATEST, unit_of
 from tiering.recovery.plan.reconcile import parse_hot_trash
-from tiering.recovery.reconcile import missing
+from tiering.recovery.reconcile import files, missing
 from tiering.recovery.reconcile.lake import Objects
 from tiering.recovery.reconcile.run import GIVEN_BACK, LOCK_WAIT_MS, Run
 from tiering.recovery.stores import ledger
@@ -42,6 +42,8 @@ def repair(run: Run, objects: Objects) -> None:
     """Repair the dataset's units."""
     retired = _retired_tables(run)
     unsettled = objects.unsettled()
+    if not run.dry_run and any(divergence.token == NEW_LEDGER.token for divergence in run.found):
+        files.seed_columns(run, [lake_object for begin in unsettled for lake_object in objects.unknown(begin)])
     if (retired or unsettled) and not run.dry_run:
         install_dataset(run.stores, run.dataset)
     _make_late(run, set(run.units) - set(run.moving))

@@ -114,6 +114,12 @@ def put_columns(connection: Connection, dataset: str, source: str, columns: Sequ
         )
 
 
+def replace_columns(connection: Connection, dataset: str, source: str, columns: Sequence[LakeColumn]) -> None:
+    """Record other field ids for a dataset. Only for one whose recorded ids no copy has used."""
+    execute(connection, "DELETE FROM tiering.lake_column WHERE dataset = %s", (dataset,))
+    put_columns(connection, dataset, source, columns)
+
+
 def moved_without(connection: Connection, dataset: str, field_id: int, *, is_new: bool) -> datetime | None:
     """Return the end of the newest unit that began to move before a column was recorded; None if there is none."""
     until: datetime | None = fetch_value(

@@ -1,0 +1,53 @@
+"""Move the sequences of a table's columns past values that they did not issue."""
+
+from __future__ import annotations
+
+import logging
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.postgres.connection import execute, fetch, fetch_value, identifier
+from tiering.stores.postgres.partitions import numbered_columns, regclass
+
+log = logging.getLogger(__name__)
+
+_SEQUENCES = """
+    SELECT attname, nspname || '.' || relname, seqincrement > 0, seqmin, seqmax,
+           has_sequence_privilege(seqrelid, 'SELECT') AND has_sequence_privilege(seqrelid, 'UPDATE')
+    FROM pg_attribute a LEFT JOIN pg_attrdef d ON (adrelid, adnum) = (attrelid, attnum)
+    JOIN pg_depend ON (attidentity <> '' AND classid = 'pg_class'::regclass AND deptype = 'i'
+                       AND (refobjid, refobjsubid) = (attrelid, attnum))
+                   OR (classid = 'pg_attrdef'::regclass AND objid = d.oid
+                       AND pg_get_expr(adbin, adrelid) ~ '^nextval\\(.*::regclass\\)$')
+    JOIN pg_sequence ON seqrelid = CASE WHEN attidentity <> '' THEN objid ELSE refobjid END AND NOT seqcycle
+    JOIN pg_class c ON c.oid = seqrelid JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE attrelid = to_regclass(%s) AND atttypid = ANY('{int2,int4,int8,numeric}'::regtype[])"""
+"""The sequences of identity columns and of defaults that are a plain `nextval`. One that cycles repeats anyway."""
+
+
+def advance_sequences(connection: Connection, table: str, rows: str) -> None:
+    """Make a table's sequences continue after the values in the table `rows`. A sequence that is ahead is not set."""
+    present = {name for _, name, _, _ in numbered_columns(connection, rows)}
+    for column, sequence, is_ascending, lowest, highest, may_set in fetch(connection, _SEQUENCES, (regclass(table),)):
+        if column not in present:
+            continue
+        if not may_set:
+            log.warning("sequence not checked, as the role lacks SELECT or UPDATE on it sequence=%s", sequence)
+            continue
+        last = sql.SQL("SELECT {0}({1})::bigint FROM {2} WHERE {1} BETWEEN {3} AND {4}").format(
+            sql.SQL("max" if is_ascending else "min"),
+            sql.Identifier(column),
+            identifier(rows),
+            sql.Literal(lowest),
+            sql.Literal(highest),
+        )
+        advance = sql.SQL(
+            "SELECT setval({0}, {1}) FROM {2} WHERE {1} {3} last_value OR ({1} = last_value AND NOT is_called)"
+        ).format(
+            sql.Literal(regclass(sequence)),
+            sql.SQL("{}::bigint").format(sql.Literal(fetch_value(connection, last))),
+            identifier(sequence),
+            sql.SQL(">" if is_ascending else "<"),
+        )
+        execute(connection, advance)
