@@ -25,6 +25,7 @@ from flows.runs import conclude_run, inherits_parameters, name_run, owner
 from flows.runs import run_now as run_now
 from tasks import artifacts, lifecycle, report
 from tasks.lifecycle import Group, Problems, check, commit, copy, group_of, reusing_stores, seal, verify
+from tasks.logs import is_explained
 from tasks.runner import ThreadsOrDask, groups_at_once
 from tiering.model import Move, Plan, Receipt, Transition
 from tiering.model.results import MoveResult
@@ -166,7 +167,9 @@ def _run_transitions(
     if not datasets:
         reason = f"nothing to do: no dataset of the class {data_class} moves between tiers"
         return conclude_run(MoveResult(reason), "Skipped")
-    for name in datasets:
+    for place, name in enumerate(datasets):
+        if name in problems:  # its store is down, and each attempt would be retried for minutes
+            continue
         try:
             with reusing_stores():
                 for plan in _plans(name, transitions, now, dry_run):
@@ -176,8 +179,9 @@ def _run_transitions(
                     if plan.moves and not dry_run:
                         receipts += _move(plan, now, problems, waited)
         except Exception as exc:  # datasets are independent: report the failure at the end and continue
-            problems[name] = str(exc)
-            get_run_logger().exception("%s failed", name)
+            problems |= dict.fromkeys([name, *lifecycle.blocked_by(exc, name, datasets[place + 1 :])], str(exc))
+            if not is_explained(exc):
+                get_run_logger().exception("%s failed", name)
     quarantined += [str(receipt.unit) for receipt in receipts if receipt.state.value == "QUARANTINED"]
     done = sum(state.value in ("COMMITTED", "RECLAIMED") for state in {r.unit: r.state for r in receipts}.values())
     summary = "dry run, nothing was changed" if dry_run else f"{plural(done, 'unit')} done"

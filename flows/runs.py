@@ -18,6 +18,7 @@ from prefect import runtime
 from prefect.exceptions import FailedRun
 from prefect.states import Completed, Failed
 
+from tasks.lifecycle import abbreviate
 from tasks.parameters import inherits_parameters as inherits_parameters
 from tiering.model.results import FlowResult
 from tiering.model.text import one_line
@@ -71,6 +72,8 @@ def conclude_run(result: Result, name: str = "Completed") -> Result:
     """End a flow's run with the result's summary, or as Failed with its first problems. The artifacts list all."""
     if not result.problems:
         return completed(result, result.summary, name)
-    first = list(result.problems.items())[:PROBLEMS_MAX]
-    listed = "; ".join(f"{subject}: {text[:PROBLEM_CHARACTERS_MAX]}" for subject, text in first)
+    subjects: dict[str, list[str]] = {}
+    for subject, text in result.problems.items():
+        subjects.setdefault(text[:PROBLEM_CHARACTERS_MAX], []).append(subject)
+    listed = "; ".join(f"{abbreviate(names)}: {text}" for text, names in list(subjects.items())[:PROBLEMS_MAX])
     return failed(result, f"{len(result.problems)} failed; {result.summary}. {listed}")

@@ -14,6 +14,7 @@ from tasks.options import EFFECT, PLAN
 from tasks.stores import opened
 from tiering.context import load_policies, select_datasets
 from tiering.context import reusing_stores as reusing_stores
+from tiering.errors import StoreUnavailable
 from tiering.lifecycle.plan.steps import Group as Group
 from tiering.lifecycle.plan.steps import Step, StepFailed, group_moves
 from tiering.lifecycle.plan.steps import group_of as group_of
@@ -58,6 +59,14 @@ def rounds(dataset: str, transitions: Sequence[Transition]) -> list[tuple[Transi
 
     [found] = select_datasets(load_policies(load_settings().policies), dataset)
     return rounds_of(found, transitions)
+
+
+def blocked_by(error: Exception, dataset: str, others: Sequence[str]) -> list[str]:
+    """List the other datasets that would meet the same error: a server is down that the same kind of dataset needs."""
+    if not (isinstance(error, StoreUnavailable) and error.store):
+        return []
+    forms = {found.name: found.form for found in load_policies(load_settings().policies).datasets}
+    return [name for name in others if forms.get(name) is forms.get(dataset)]
 
 
 @task(name="prepare dataset", task_run_name="prepare {dataset}", **EFFECT)

@@ -13,8 +13,11 @@ from prefect.cache_policies import NO_CACHE
 from prefect.client.schemas.objects import State, TaskRun
 from prefect.tasks import exponential_backoff
 
+from tasks.logs import shorten_errors
 from tiering.errors import LeaseHeld, TransientError
 from tiering.lifecycle.plan.steps import StepFailed
+
+shorten_errors()  # here, because every process that runs one of our tasks imports its options
 
 
 def is_transient(task: Task[..., Any], task_run: TaskRun, state: State[Any]) -> bool:

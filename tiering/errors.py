@@ -46,7 +46,20 @@ class TransientError(TieringError):
 
 
 class StoreUnavailable(TransientError):
-    """A server is unreachable, or the connection was lost."""
+    """A server is unreachable, or the connection was lost.
+
+    Attributes:
+        store: the kind of server, such as "MongoDB", if no connection could be made to it; else empty.
+    """
+
+    store = ""
+
+
+def store_down(store: str, operation: str, subject: str, detail: str, hint: str) -> StoreUnavailable:
+    """Return the error for a server to which no connection can be made. Drivers name only its host and port."""
+    error = StoreUnavailable(operation, subject, f"{store} is unavailable: {detail}", hint)
+    error.store = store
+    return error
 
 
 class TimedOut(StoreUnavailable):

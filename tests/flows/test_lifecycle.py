@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from pathlib import Path
@@ -214,6 +216,30 @@ def test_a_dataset_that_cannot_be_prepared_stops_no_other(world: World) -> None:
     assert ended.is_failed()
     assert ended.message
     assert ended.message.startswith("1 failed; 1 unit done. index_bars: ")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("variable", "data_class", "store"),
+    [("TIERING_HOT_MONGO_URL", "analysis_results", "MongoDB"), ("TIERING_HOT_PG_URL", "market_data", "PostgreSQL")],
+)
+def test_a_store_that_is_down_is_one_error_that_names_it(
+    world: World,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    variable: str,
+    data_class: str,
+    store: str,
+) -> None:
+    with socket.socket() as nobody:
+        nobody.bind(("127.0.0.1", 0))  # bound but not listening
+        monkeypatch.setenv(variable, f"{store.lower()}://user:password@127.0.0.1:{nobody.getsockname()[1]}/none")
+        ended = run(hot_to_warm, data_class=data_class, dry_run=True)
+    assert len(flow_result(ended).problems) > 1
+    assert str(ended.message).count(f"{store} is unavailable") == 1
+    [error] = [record for record in caplog.records if record.levelno >= logging.ERROR]
+    assert f"{store} is unavailable" in error.getMessage()
+    assert "Traceback" not in caplog.text
 
 
 def test_concurrent_runs_move_every_unit_once(world: World) -> None:

@@ -16,6 +16,7 @@ from pymongo.errors import (
     InvalidOperation,
     OperationFailure,
     PyMongoError,
+    ServerSelectionTimeoutError,
     WTimeoutError,
 )
 
@@ -72,6 +73,9 @@ def translate(exc: PyMongoError, operation: str, subject: str) -> errors.Tiering
     """
     if isinstance(exc, BulkWriteError):
         return _translate_bulk(exc, operation, subject)
+    if isinstance(exc, ServerSelectionTimeoutError):
+        detail = str(exc).split(", Timeout:")[0].split(" (configured timeouts")[0]
+        return errors.store_down("MongoDB", operation, subject, detail, _CHECK_SERVER)
     if isinstance(exc, ConnectionFailure | WTimeoutError | ExecutionTimeout):
         # Drop the driver's list of every server that it tried.
         return errors.StoreUnavailable(operation, subject, str(exc).split(", Timeout:")[0], _CHECK_SERVER)

@@ -106,6 +106,8 @@ def translate(exc: Exception, operation: str, subject: str) -> TieringError:
     hint = _HINTS.get(family, "")
     if "TIERING_S3_" in hint:
         hint += " A separate backup endpoint has TIERING_BACKUP_S3_* instead."
+    if isinstance(exc, boto.EndpointConnectionError | boto.ConnectTimeoutError):
+        return errors.store_down("S3", operation, subject, cause, hint)
     if "NoSuchBucket" in cause:
         hint = "Create it, or correct TIERING_LAKE_BUCKET, TIERING_BACKUP_BUCKET or TIERING_FILES_BUCKET."
     return family(operation, subject, cause, hint)

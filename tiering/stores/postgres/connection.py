@@ -119,9 +119,10 @@ def translate(exc: psycopg2.Error, operation: str, subject: str) -> errors.Tieri
             return errors.NotFound(operation, subject, detail, _BY_CODE[1][2])
         if "unsupported startup parameter" in detail:
             return errors.SettingsError(operation, subject, detail, POOLER_HINT)
-        return errors.StoreUnavailable(
-            operation, subject, detail, "Check that the server is running: `tiering stack status`."
-        )
+        hint = "Check that the server is running: `tiering stack status`."
+        if detail.startswith(("connection to server", "could not translate host name")):
+            return errors.store_down("PostgreSQL", operation, subject, detail.split(" Is the server running")[0], hint)
+        return errors.StoreUnavailable(operation, subject, detail, hint)
     return errors.PermanentError(operation, subject, detail)
 
 

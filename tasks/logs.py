@@ -1,0 +1,36 @@
+"""Log each of our errors once, and without a traceback: it already says what failed, on what, and what to do.
+
+Prefect logs a task's error with its traceback, again with the task's final state, and again if it ends the flow.
+Other exceptions are defects, and keep their tracebacks.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from tiering.errors import TieringError
+from tiering.lifecycle.plan.steps import StepFailed
+
+
+def shorten_errors() -> None:
+    """Filter the loggers of flow runs and task runs in this process. Idempotent."""
+    for name in ("prefect.flow_runs", "prefect.task_runs"):
+        logging.getLogger(name).addFilter(_shorten)
+
+
+def is_explained(error: object) -> bool:
+    """Return whether an error's message is enough to act on."""
+    if isinstance(error, StepFailed):
+        error = error.__cause__
+    if isinstance(error, ExceptionGroup):
+        return all(map(is_explained, error.exceptions))
+    return isinstance(error, TieringError)
+
+
+def _shorten(record: logging.LogRecord) -> bool:
+    if isinstance(record.args, tuple) and "%r" in str(record.msg) and any(map(is_explained, record.args)):
+        record.msg = str(record.msg).replace("%r", "%s")  # the message, and not the constructor's arguments
+    if not (record.exc_info and is_explained(record.exc_info[1])):
+        return True
+    record.exc_info = None
+    return not str(record.msg).startswith("Task run failed with")  # the line with the final state repeats it
