@@ -19,7 +19,7 @@ definitions:
 deployments:
   - name: market-data
     description: Moves the units of market_data past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, market_data]
+    tags: [tiering, lifecycle, hot-to-warm, market_data]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: market_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -29,7 +29,7 @@ deployments:
 
   - name: market-data
     description: Compresses the warm units of market_data past their compression age, in place.
-    tags: [tiering, lifecycle, market_data]
+    tags: [tiering, lifecycle, compress, market_data]
     entrypoint: flows.lifecycle.compress
     parameters: {data_class: market_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -39,7 +39,7 @@ deployments:
 
   - name: market-data
     description: Exports the units of market_data past their warm age to the lake.
-    tags: [tiering, lifecycle, market_data]
+    tags: [tiering, lifecycle, warm-to-cold, market_data]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: market_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -48,8 +48,8 @@ deployments:
       - {cron: "0 17 * * *", timezone: UTC, slug: warm-to-cold-market-data-nightly}
 
   - name: market-data
-    description: Expires the units of market_data past their retention, unless under legal hold.
-    tags: [tiering, lifecycle, market_data]
+    description: Deletes the units of market_data past their retention, unless under legal hold.
+    tags: [tiering, lifecycle, expire, market_data]
     entrypoint: flows.lifecycle.expire
     parameters: {data_class: market_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -59,7 +59,7 @@ deployments:
 
   - name: news-data
     description: Moves the units of news_data past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, news_data]
+    tags: [tiering, lifecycle, hot-to-warm, news_data]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: news_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -69,7 +69,7 @@ deployments:
 
   - name: news-data
     description: Exports the units of news_data past their warm age to the lake.
-    tags: [tiering, lifecycle, news_data]
+    tags: [tiering, lifecycle, warm-to-cold, news_data]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: news_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -78,8 +78,8 @@ deployments:
       - {cron: "10 17 * * *", timezone: UTC, slug: warm-to-cold-news-data-daily}
 
   - name: news-data
-    description: Expires the units of news_data past their retention, unless under legal hold.
-    tags: [tiering, lifecycle, news_data]
+    description: Deletes the units of news_data past their retention, unless under legal hold.
+    tags: [tiering, lifecycle, expire, news_data]
     entrypoint: flows.lifecycle.expire
     parameters: {data_class: news_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -89,7 +89,7 @@ deployments:
 
   - name: social-data
     description: Moves the units of social_data past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, social_data]
+    tags: [tiering, lifecycle, hot-to-warm, social_data]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: social_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -99,7 +99,7 @@ deployments:
 
   - name: social-data
     description: Exports the units of social_data past their warm age to the lake.
-    tags: [tiering, lifecycle, social_data]
+    tags: [tiering, lifecycle, warm-to-cold, social_data]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: social_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -108,8 +108,8 @@ deployments:
       - {cron: "20 17 * * *", timezone: UTC, slug: warm-to-cold-social-data-daily}
 
   - name: social-data
-    description: Expires the units of social_data past their retention, unless under legal hold.
-    tags: [tiering, lifecycle, social_data]
+    description: Deletes the units of social_data past their retention, unless under legal hold.
+    tags: [tiering, lifecycle, expire, social_data]
     entrypoint: flows.lifecycle.expire
     parameters: {data_class: social_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -119,7 +119,7 @@ deployments:
 
   - name: analysis-results
     description: Moves the units of analysis_results past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, analysis_results]
+    tags: [tiering, lifecycle, hot-to-warm, analysis_results]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: analysis_results, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -129,7 +129,7 @@ deployments:
 
   - name: analysis-results
     description: Exports the units of analysis_results past their warm age to the lake.
-    tags: [tiering, lifecycle, analysis_results]
+    tags: [tiering, lifecycle, warm-to-cold, analysis_results]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: analysis_results, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -138,8 +138,8 @@ deployments:
       - {cron: "30 17 * * *", timezone: UTC, slug: warm-to-cold-analysis-results-daily}
 
   - name: analysis-results
-    description: Expires the units of analysis_results past their retention, unless under legal hold.
-    tags: [tiering, lifecycle, analysis_results]
+    description: Deletes the units of analysis_results past their retention, unless under legal hold.
+    tags: [tiering, lifecycle, expire, analysis_results]
     entrypoint: flows.lifecycle.expire
     parameters: {data_class: analysis_results, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -149,7 +149,7 @@ deployments:
 
   - name: user-data
     description: Moves the units of user_data past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, user_data]
+    tags: [tiering, lifecycle, hot-to-warm, user_data]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: user_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -159,7 +159,7 @@ deployments:
 
   - name: user-data
     description: Exports the units of user_data past their warm age to the lake.
-    tags: [tiering, lifecycle, user_data]
+    tags: [tiering, lifecycle, warm-to-cold, user_data]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: user_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -168,8 +168,8 @@ deployments:
       - {cron: "40 17 * * *", timezone: UTC, slug: warm-to-cold-user-data-daily}
 
   - name: user-data
-    description: Expires the units of user_data past their retention, unless under legal hold.
-    tags: [tiering, lifecycle, user_data]
+    description: Deletes the units of user_data past their retention, unless under legal hold.
+    tags: [tiering, lifecycle, expire, user_data]
     entrypoint: flows.lifecycle.expire
     parameters: {data_class: user_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -179,7 +179,7 @@ deployments:
 
   - name: audit-logs
     description: Moves the units of audit_logs past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, audit_logs]
+    tags: [tiering, lifecycle, hot-to-warm, audit_logs]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: audit_logs, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -189,7 +189,7 @@ deployments:
 
   - name: audit-logs
     description: Exports the units of audit_logs past their warm age to the lake.
-    tags: [tiering, lifecycle, audit_logs]
+    tags: [tiering, lifecycle, warm-to-cold, audit_logs]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: audit_logs, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -198,8 +198,8 @@ deployments:
       - {cron: "50 17 * * *", timezone: UTC, slug: warm-to-cold-audit-logs-daily}
 
   - name: audit-logs
-    description: Expires the units of audit_logs past their retention, unless under legal hold.
-    tags: [tiering, lifecycle, audit_logs]
+    description: Deletes the units of audit_logs past their retention, unless under legal hold.
+    tags: [tiering, lifecycle, expire, audit_logs]
     entrypoint: flows.lifecycle.expire
     parameters: {data_class: audit_logs, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -605,25 +605,25 @@ deployments:
 
 # Checksums of the generated values, by which your edits are recognised. Leave them as they are.
 generated:
-  flows.lifecycle.hot_to_warm/market-data: 1031e5 b201f5 34d669 dda446 809c68 f4534a
-  flows.lifecycle.compress/market-data: 834207 b201f5 34d669 dda446 809c68 b47032
-  flows.lifecycle.warm_to_cold/market-data: 1ba334 b201f5 34d669 dda446 809c68 be50ec
-  flows.lifecycle.expire/market-data: 2894d1 b201f5 34d669 dda446 809c68 121db7
-  flows.lifecycle.hot_to_warm/news-data: f60373 a954bb ab37ed dda446 809c68 a895a9
-  flows.lifecycle.warm_to_cold/news-data: b32b87 a954bb ab37ed dda446 809c68 d28251
-  flows.lifecycle.expire/news-data: 0eec91 a954bb ab37ed dda446 809c68 b9ba8a
-  flows.lifecycle.hot_to_warm/social-data: 747a08 b020ab 24ea1d dda446 809c68 7f47b7
-  flows.lifecycle.warm_to_cold/social-data: 4b7a65 b020ab 24ea1d dda446 809c68 3a4848
-  flows.lifecycle.expire/social-data: c13380 b020ab 24ea1d dda446 809c68 e02c83
-  flows.lifecycle.hot_to_warm/analysis-results: 2e162b ed7227 f62829 dda446 809c68 b24944
-  flows.lifecycle.warm_to_cold/analysis-results: 4f9181 ed7227 f62829 dda446 809c68 363561
-  flows.lifecycle.expire/analysis-results: c7e40e ed7227 f62829 dda446 809c68 fa7ddd
-  flows.lifecycle.hot_to_warm/user-data: 36f891 c59744 2ff000 dda446 809c68 5803d3
-  flows.lifecycle.warm_to_cold/user-data: 2fcae2 c59744 2ff000 dda446 809c68 ae5f62
-  flows.lifecycle.expire/user-data: e35ac4 c59744 2ff000 dda446 809c68 044a8f
-  flows.lifecycle.hot_to_warm/audit-logs: 6df71a fb20bc b0962c dda446 809c68 036340
-  flows.lifecycle.warm_to_cold/audit-logs: 14ed01 fb20bc b0962c dda446 809c68 4c41f3
-  flows.lifecycle.expire/audit-logs: 36f247 fb20bc b0962c dda446 809c68 bc2d62
+  flows.lifecycle.hot_to_warm/market-data: 1031e5 829aac 34d669 dda446 809c68 f4534a
+  flows.lifecycle.compress/market-data: 834207 f6de23 34d669 dda446 809c68 b47032
+  flows.lifecycle.warm_to_cold/market-data: 1ba334 5e6da7 34d669 dda446 809c68 be50ec
+  flows.lifecycle.expire/market-data: 76d195 12dc6b 34d669 dda446 809c68 121db7
+  flows.lifecycle.hot_to_warm/news-data: f60373 d0703b ab37ed dda446 809c68 a895a9
+  flows.lifecycle.warm_to_cold/news-data: b32b87 b715c8 ab37ed dda446 809c68 d28251
+  flows.lifecycle.expire/news-data: 813004 593ee4 ab37ed dda446 809c68 b9ba8a
+  flows.lifecycle.hot_to_warm/social-data: 747a08 0d062e 24ea1d dda446 809c68 7f47b7
+  flows.lifecycle.warm_to_cold/social-data: 4b7a65 79e666 24ea1d dda446 809c68 3a4848
+  flows.lifecycle.expire/social-data: adb332 8a7a61 24ea1d dda446 809c68 e02c83
+  flows.lifecycle.hot_to_warm/analysis-results: 2e162b 7e67ca f62829 dda446 809c68 b24944
+  flows.lifecycle.warm_to_cold/analysis-results: 4f9181 1a6584 f62829 dda446 809c68 363561
+  flows.lifecycle.expire/analysis-results: 268f24 4d9bff f62829 dda446 809c68 fa7ddd
+  flows.lifecycle.hot_to_warm/user-data: 36f891 2d9b08 2ff000 dda446 809c68 5803d3
+  flows.lifecycle.warm_to_cold/user-data: 2fcae2 0a4694 2ff000 dda446 809c68 ae5f62
+  flows.lifecycle.expire/user-data: 8db08c afb960 2ff000 dda446 809c68 044a8f
+  flows.lifecycle.hot_to_warm/audit-logs: 6df71a ce566d b0962c dda446 809c68 036340
+  flows.lifecycle.warm_to_cold/audit-logs: 14ed01 435b39 b0962c dda446 809c68 4c41f3
+  flows.lifecycle.expire/audit-logs: 7ccc69 56f997 b0962c dda446 809c68 bc2d62
   flows.lifecycle.archive/all: d60020 df672d 40bf61 dda446 809c68 60150a
   flows.restores.rehydrate_objects/all: 657f93 b7069b efa899 dda446 809c68 be47f8
   flows.sweep.sweep/all: 07750f b0c6cb 054430 dda446 809c68 44f361

@@ -11,15 +11,15 @@ import re
 import sys
 import tempfile
 import zoneinfo
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import yaml
 
-from deployments import definitions
-from deployments.changes import CHANGED, CREATED, Change, Plan, Survey
+from deployments import definitions, merge
+from deployments.changes import CHANGED, CONFLICT, CREATED, Change, Plan, Survey
 from deployments.derive import derive
 from deployments.ownership import Installation, choose_pool
 from deployments.runs import reconcile
@@ -28,7 +28,7 @@ from tiering.context import load_policies
 from tiering.embedded.processes import Command, inherited_environment, run_tool
 from tiering.launch import command_of
 from tiering.model.text import one_line
-from tiering.prefect_api import BLOCK, Entry, Server, is_reference
+from tiering.prefect_api import BLOCK, TAG, Entry, Server, is_reference, read_mark
 from tiering.settings import (
     configured_policies,
     is_plain_setting,
@@ -40,15 +40,22 @@ from tiering.settings import (
 
 @dataclass(frozen=True)
 class Deployed:
-    """The result of a deploy. `notes` say what is left for the user to do."""
+    """The result of a deploy. `notes` say what is left to do; `edits` are the changes that keep a person's value."""
 
     pool: str
     changes: list[Change]
     notes: list[str]
+    edits: list[Change] = field(default_factory=list)
 
 
 def deploy(
-    server: Server, pool: str | None = None, *, dry_run: bool = False, take_over: bool = False, forward: bool = False
+    server: Server,
+    pool: str | None = None,
+    *,
+    dry_run: bool = False,
+    take_over: bool = False,
+    forward: bool = False,
+    reset: Sequence[str] = (),
 ) -> Deployed:
     """Deploy the project in the working directory to a server that has passed its `check`.
 
@@ -56,6 +63,7 @@ def deploy(
         pool: default: TIERING_PREFECT_POOL, or else `choose_pool`.
         take_over: replace the deployments of an installation in another directory or with another lake.
         forward: pass the exported settings on to the runs, whose workers have an environment of their own.
+        reset: names or patterns of the deployments whose parameters and schedules return to the policy's.
 
     Raises:
         AlreadyExists: as `Plan.require_possible`; nothing has been changed.
@@ -73,7 +81,7 @@ def deploy(
     document = derived.document | {
         "deployments": [resolve_names(one, server) for one in derived.document["deployments"]]
     }
-    plan = Plan(found, Installation(str(project), lake_of(settings)), pool, document, variables)
+    plan = Plan(found, Installation(str(project), lake_of(settings)), pool, document, variables, choices(), reset)
     plan.require_possible(take_over)
 
     is_plain = definitions.is_plain(document)
@@ -89,14 +97,19 @@ def deploy(
     if dry_run:
         ids = [plan.ours[name]["id"] if name in plan.ours else name for name in plan.entries]
     else:
-        send(server, [*pools, *deployments])
+        emptied, recorded = plan.inventory_changes()
+        send(server, [*pools, *emptied, *deployments])
         if not is_plain:
             deploy_with_prefect(plan)
-        send(server, rest)
+        send(server, [*rest, *recorded])
         ids = [one["id"] for one in server.read_ours()]
     automations = plan.automation_changes(ids)
     send(server, [] if dry_run else automations)
-    return Deployed(pool, [*pools, *deployments, *plan.kept(), *rest, *automations], [*derived.notes, *notes])
+    if edits := plan.kept_edits():
+        name = edits[0].name.rpartition(" ")[0]
+        notes.append(f"To discard what was set in Prefect: `tiering deploy --reset {name}`, or --reset '*' for all.")
+    changes = [*pools, *deployments, *edits, *plan.kept(), *rest, *automations]
+    return Deployed(pool, changes, [*derived.notes, *notes], edits)
 
 
 def send(server: Server, changes: Iterable[Change]) -> None:
@@ -113,10 +126,12 @@ def send(server: Server, changes: Iterable[Change]) -> None:
 
 
 def deploy_with_prefect(plan: Plan) -> None:
-    """Run `prefect deploy` on a copy of the document that keeps pauses, users' schedules and references to blocks."""
+    """Run `prefect deploy` on a copy of the document that keeps pauses, users' edits and references to blocks."""
     server, entries = plan.found.server, []
-    for name, entry in plan.entries.items():
+    for name, defined in plan.entries.items():
+        entry = defined | {"parameters": plan.merged[name].parameters, "schedules": plan.merged[name].schedules}
         if found := plan.ours.get(name):
+            send(server, [Change("deployment", name, CHANGED, "", plan.schedule_updates(name))])
             slugs, path = plan.our_schedules(name), f"/deployments/{found['id']}/schedules"
             pairs = definitions.match_schedules(found, entry["schedules"], slugs)
             adopted = {there["id"]: one["slug"] for one, there, _ in pairs if there}
@@ -135,9 +150,14 @@ def deploy_with_prefect(plan: Plan) -> None:
         command = command_of("prefect", "--no-prompt", "deploy", "--all", "--prefect-file", str(file))
         environment = inherited_environment() | dict(server.variables)
         run_tool(Command("prefect deploy", command, file.with_suffix(".log"), environment, plan.project))
-    for one in server.read_ours():
-        if (variables := definitions.reveal_blocks(one["job_variables"])) != one["job_variables"]:
-            server.request("PATCH", f"/deployments/{one['id']}", {"job_variables": variables})
+    for name, entry in plan.entries.items():
+        if stored := server.find("/deployments/name", name):
+            variables = definitions.reveal_blocks(stored["job_variables"])
+            before = (read_mark(plan.ours[name]) or {}).get(merge.APPLIED, {}) if name in plan.ours else {}
+            variables[TAG][merge.APPLIED] = merge.record_evaluated(entry, plan.merged[name], before, stored)
+            form = plan.describe_form(name, stored["parameters"])
+            form["enforce_parameter_schema"] &= stored["enforce_parameter_schema"]
+            server.request("PATCH", f"/deployments/{stored['id']}", {"job_variables": variables} | form)
 
 
 def resolve_names(entry: Entry, server: Server) -> Entry:
@@ -188,6 +208,15 @@ def lake_of(settings: dict[str, str]) -> str:
     return "" if is_local else f"{host}/{settings.get('TIERING_LAKE_BUCKET', 'tiering-lake')}"
 
 
+def choices() -> dict[str, list[str]]:
+    """Return the values that the forms offer for the parameters `data_class` and `dataset`."""
+    policies = load_policies(configured_policies())
+    return {
+        "data_class": [policy.name for policy in policies.classes],
+        "dataset": [dataset.name for dataset in policies.datasets if dataset.state == "moves"],
+    }
+
+
 def former_limits() -> list[str]:
     """Return the names of the concurrency limits that releases up to 0.3.0 created, one for each dataset."""
     return [f"tiering-{dataset.name}" for dataset in load_policies(configured_policies()).datasets]
@@ -203,17 +232,25 @@ def main() -> int:
     )
     parser.add_argument("--take-over", action="store_true", help="replace the deployments of another installation")
     parser.add_argument("--forward", action="store_true", help="pass exported settings that are not secret to the runs")
+    parser.add_argument(
+        "--reset", action="append", default=[], metavar="NAME", help="discard this deployment's edits; '*' for all"
+    )
     options = parser.parse_args()
     os.chdir(options.project)
     try:
         with closing(require_prefect_server()) as server:
             server.check()
-            done = deploy(server, options.pool, take_over=options.take_over, forward=options.forward)
+            done = deploy(
+                server, options.pool, take_over=options.take_over, forward=options.forward, reset=options.reset
+            )
             if options.reconcile:
                 print(f"flow runs left by a dead worker: {reconcile(server, done.pool)}", file=sys.stderr)
     except errors.TieringError as exc:
         print(exc, file=sys.stderr)
         return 1
+    for edit in done.edits:
+        verdict = "CONFLICT, kept" if edit.action == CONFLICT else "kept"
+        print(one_line(f"{verdict} the {edit.kind} {edit.name}: {edit.detail}"))
     for note in done.notes:
         print(one_line(note))
     actions = [change.action for change in done.changes if change.kind == "deployment" and change.action != "left"]

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import fnmatch
 import re
 import shlex
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from pathlib import Path
@@ -18,9 +20,10 @@ from prefect.flows import Flow, load_flow_from_entrypoint
 from prefect.workers.process import ProcessWorker
 from pydantic import ValidationError
 
-from deployments import automations, definitions, ownership
+from deployments import automations, definitions, merge, ownership
 from deployments.definitions import Request
-from deployments.edits import key_of
+from deployments.edits import CHECKSUMS, checksum_of, key_of
+from deployments.merge import MergedDeployment
 from deployments.ownership import Installation
 from deployments.runs import read_runs
 from tiering import errors
@@ -30,12 +33,18 @@ from tiering.prefect_api import TAG, UNFINISHED, Entry, Server, read_mark
 from tiering.settings import read_text
 
 CREATED, CHANGED, REMOVED, UNCHANGED, LEFT = "created", "changed", "removed", "unchanged", "left"
+CONFLICT = "conflict"
+INVENTORY = "tiering_deployments"
+"""A Prefect variable with a checksum of the name of each deployment that we have created, to notice a deleted one."""
+INVENTORY_MAX = 700
+"""Prefect limits a variable to 5,000 characters."""
+SHIPPED_FILES = ("deployments/released.yaml", "prefect.yaml")
 COMMAND = shlex.join(command_of(ownership.ENGINE))
 
 
 @dataclass(frozen=True)
 class Change:
-    """What happens to one pool, deployment, schedule, concurrency limit or automation."""
+    """What happens to one pool, deployment, parameter, schedule, concurrency limit or automation."""
 
     kind: str
     name: str
@@ -65,12 +74,22 @@ def name_of(entry: Entry) -> str:
 @cache
 def shipped_slugs() -> dict[str, list[str]]:
     """Map `key_of` each deployment of the releases and of the shipped prefect.yaml to the slugs in that file."""
-    files = ("deployments/released.yaml", "prefect.yaml")
-    releases, shipped = (read_yaml(read_text(Path(PROJECT, file))) or {} for file in files)
+    releases, shipped = (read_yaml(read_text(Path(PROJECT, file))) or {} for file in SHIPPED_FILES)
     slugs = {
         key_of(one): [s.get("slug") for s in one.get("schedules") or []] for one in shipped.get("deployments") or []
     }
     return {key: [] for release in releases.values() for key in release} | slugs
+
+
+@cache
+def released_checksums() -> dict[str, list[str]]:
+    """Map `key_of` a deployment to its checksums in each prefect.yaml that was shipped, including the present one."""
+    releases, shipped = (read_yaml(read_text(Path(PROJECT, file))) or {} for file in SHIPPED_FILES)
+    found: dict[str, list[str]] = {}
+    for release in (*releases.values(), shipped.get(CHECKSUMS) or {}):
+        for key, checksums in release.items():
+            found.setdefault(key, []).append(checksums)
+    return found
 
 
 class Survey:
@@ -83,6 +102,7 @@ class Survey:
         flows = {flow["id"]: flow["name"] for flow in server.read_all("flows")}
         self.deployments = {f"{flows.get(one['flow_id'])}/{one['name']}": one for one in server.read_all("deployments")}
         self.automations = server.read_all("automations")
+        self.inventory = server.find("/variables/name", INVENTORY)
         self.limits = {limit["name"]: limit for limit in server.read_all("v2/concurrency_limits")}
 
     def our_keys(self) -> set[str]:
@@ -101,6 +121,8 @@ class Plan:
     Attributes:
         document: in the format of prefect.yaml.
         variables: environment variables to pass to every run.
+        choices: parameter of our flows → the values that its form offers.
+        reset: patterns of the deployments whose edits in Prefect are discarded.
     """
 
     found: Survey
@@ -108,6 +130,8 @@ class Plan:
     pool: str
     document: Entry
     variables: dict[str, str]
+    choices: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    reset: Sequence[str] = ()
 
     @cached_property
     def project(self) -> Path:
@@ -129,6 +153,32 @@ class Plan:
                 one, self.entries.get(name), key_of(one) in shipped_slugs(), self.found.our_pools
             )
         }
+
+    @cached_property
+    def merged(self) -> dict[str, MergedDeployment]:
+        """The parameters and schedules to apply to each wanted deployment, and the edits that are kept."""
+        return {name: self._merge(name, entry) for name, entry in self.entries.items()}
+
+    def _merge(self, name: str, entry: Entry) -> MergedDeployment:
+        found, names = self.ours.get(name), load_flow(entry["entrypoint"]).parameters.properties
+        defined = dict.fromkeys((schedule["slug"] for schedule in entry["schedules"]), True)
+        if any(fnmatch.fnmatchcase(name, pattern) for pattern in self.reset) or not (found or self._was_deleted(name)):
+            return MergedDeployment(entry.get("parameters") or {}, entry["schedules"])
+        if found is None:  # it returns, but its schedules stay deleted
+            return merge.merge_deployment(entry, {"parameters": {}, "schedules": []}, {}, defined, names)
+        applied = merge.last_applied(found, read_mark(found), released_checksums().get(key_of(found), []))
+        if mark := read_mark(found):
+            created = mark["schedules"]
+        elif "schedules" in applied:
+            created = dict.fromkeys(applied["schedules"], True)
+        else:  # nothing says which schedules it had, so a missing one may have been deleted
+            created = {schedule["slug"]: schedule.get("active") is not False for schedule in entry["schedules"]}
+        return merge.merge_deployment(entry, found, applied, created, names)
+
+    def _was_deleted(self, name: str) -> bool:
+        """Return whether somebody has deleted a deployment. Deleting all of them starts afresh."""
+        inventory = self.found.inventory
+        return bool(self.ours and inventory and checksum_of(name) in str(inventory["value"]).split())
 
     @cached_property
     def automations(self) -> list[Entry]:
@@ -154,14 +204,31 @@ class Plan:
             "lake": self.installation.lake,
             "pool": self.pool,
             "schedules": {one["slug"]: one.get("active") is not False for one in schedules},
+            merge.APPLIED: merge.record_definition(entry | {"schedules": schedules}),
         }
         rest = {key: value for key, value in entry.items() if key != "schedule"}
         return rest | {"schedules": schedules, "work_pool": pool | {"job_variables": variables}}
 
     def our_schedules(self, name: str) -> dict[str, bool]:
-        """Return the slugs that we created in one of our deployments, as `ownership.our_schedules`."""
+        """Return the slugs that we created in one of our deployments, as `ownership.our_schedules`.
+
+        One that somebody has edited is no longer ours to change.
+        """
         found = self.ours[name]
-        return ownership.our_schedules(found, [] if read_mark(found) else shipped_slugs().get(key_of(found), []))
+        slugs = ownership.our_schedules(found, [] if read_mark(found) else shipped_slugs().get(key_of(found), []))
+        edited = {edit.name for edit in self.merged[name].edits if edit.kind == "schedule"}
+        return {slug: is_active for slug, is_active in slugs.items() if slug not in edited}
+
+    def schedule_updates(self, name: str) -> list[Request]:
+        """Build the requests for the schedules of one of our deployments that are otherwise left alone."""
+        path = f"/deployments/{self.ours[name]['id']}/schedules"
+        return [("PATCH", f"{path}/{schedule}", body) for schedule, body in self.merged[name].updates.items()]
+
+    def describe_form(self, name: str, parameters: Entry) -> Entry:
+        """Return the fields that describe a deployment's parameters. Only our own flows get the choices."""
+        entry = self.entries[name]
+        is_shipped = key_of(entry).partition("/")[0] in {key.partition("/")[0] for key in shipped_slugs()}
+        return definitions.describe_form(load_flow(entry["entrypoint"]), parameters, self.choices if is_shipped else {})
 
     def require_possible(self, take_over: bool) -> None:
         """Refuse what would harm somebody else's objects, or fail halfway.
@@ -169,8 +236,13 @@ class Plan:
         Raises:
             AlreadyExists: a name is taken, or another installation has deployed to this server.
             SettingsError: a pool is missing, or a schedule is invalid.
+            BadArgument: a deployment to reset does not exist.
         """
         where = "deploy to", self.found.server.address
+        for pattern in self.reset:
+            if not fnmatch.filter(self.entries, pattern):
+                hint = "Write flow/deployment as `tiering schedules` lists it, or a pattern such as 'expire/*'."
+                raise errors.BadArgument("reset", pattern, "there is no such deployment", hint)
         others = [
             one for one in map(ownership.installation_of, self.ours.values()) if not one.may_be(self.installation)
         ]
@@ -232,31 +304,43 @@ class Plan:
         changes = []
         for name, entry in self.entries.items():
             flow, found = load_flow(entry["entrypoint"]), self.ours.get(name)
-            wanted = definitions.describe_deployment(entry, flow, self.project, self.document.get("pull"))
+            merged = self.merged[name]
+            defined = entry | {"parameters": merged.parameters}
+            wanted = definitions.describe_deployment(defined, flow, self.project, self.document.get("pull"))
+            wanted |= self.describe_form(name, wanted["parameters"])
             wanted |= {"version": version.version} if version else {}
             if found is None:
                 schedules = [
                     definitions.describe_schedule(one) | {"active": one.get("active") is not False}
-                    for one in entry["schedules"]
+                    for one in merged.schedules
                 ]
                 body = wanted | {"name": entry["name"], "schedules": schedules}
                 changes.append(Change("deployment", name, CREATED, "", [("POST", "/deployments/", body)]))
                 continue
             # The schedules go first, because the deployment's mark records which of them are ours.
-            requests = definitions.schedule_requests(found, entry["schedules"], self.our_schedules(name))
+            requests = definitions.schedule_requests(found, merged.schedules, self.our_schedules(name))
+            requests += self.schedule_updates(name)
             fields = definitions.differences(found, wanted)
             detail = ", ".join([*fields, *(["schedules"] if requests else [])])
             requests += [("PATCH", f"/deployments/{found['id']}", wanted)] if fields else []
             changes.append(Change("deployment", name, CHANGED if requests else UNCHANGED, detail, requests))
         return changes
 
+    def kept_edits(self) -> list[Change]:
+        """List the parameters and schedules that somebody has edited or deleted in our deployments."""
+        return [
+            Change(edit.kind, f"{name} {edit.name}", CONFLICT if edit.is_conflict else LEFT, edit.detail)
+            for name, merged in self.merged.items()
+            for edit in merged.edits
+        ]
+
     def kept(self) -> list[Change]:
         """List what somebody has paused or added in our deployments."""
         changes = []
-        for name, entry in self.entries.items():
+        for name, merged in self.merged.items():
             if found := self.ours.get(name):
-                slugs = self.our_schedules(name)
-                pairs = definitions.match_schedules(found, entry["schedules"], slugs)
+                slugs = {*self.our_schedules(name), *(edit.name for edit in merged.edits)}
+                pairs = definitions.match_schedules(found, merged.schedules, self.our_schedules(name))
                 paused = [one["slug"] for one, _, is_on in pairs if not is_on and one.get("active") is not False]
                 known = [there for _, there, _ in pairs]
                 added = [one for one in found["schedules"] if one not in known and one["slug"] not in slugs]
@@ -278,12 +362,35 @@ class Plan:
             requests: list[Request] = [("DELETE", f"{path}/schedules/{one['id']}", None) for one in found["schedules"]]
             requests += [("DELETE", f"/flow_runs/{run['id']}", None) for run in waiting]
             if len(waiting) < len(runs):
+                if mark := read_mark(found):  # or its schedules would count as deleted by a person, should it return
+                    variables = found["job_variables"] | {TAG: mark | {"schedules": {}}}
+                    requests.append(("PATCH", path, {"job_variables": variables}))
                 detail = "no longer defined: unscheduled now, and removed by a deploy after its run has ended"
                 changes.append(Change("deployment", name, CHANGED, detail, requests))
             else:
                 requests.append(("DELETE", path, None))
                 changes.append(Change("deployment", name, REMOVED, "no longer defined", requests))
         return changes
+
+    def inventory_changes(self) -> tuple[list[Change], list[Change]]:
+        """Return the changes of the inventory before and after those of the deployments.
+
+        A fresh start empties it first: if that deploy is interrupted, the rest must not count as deleted. A variable
+        of its name without our tag is somebody else's.
+        """
+
+        def change(method: str, path: str, value: str) -> list[Change]:
+            body = {"name": INVENTORY, "value": value, "tags": [TAG]}
+            return [Change("variable", INVENTORY, CHANGED, "", [(method, path, body)])]
+
+        found = self.found.inventory
+        value = " ".join(sorted(map(checksum_of, self.entries))[:INVENTORY_MAX])
+        if found is None:
+            return [], change("POST", "/variables/", value)
+        path = f"/variables/{found['id']}"
+        if TAG not in found["tags"] or (self.ours and found["value"] == value):
+            return [], []
+        return [] if self.ours else change("PATCH", path, ""), change("PATCH", path, value)
 
     def limit_removals(self, names: list[str]) -> list[Change]:
         """Delete the concurrency limits of these names, when upgrading from a release that created them.

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from prefect.flows import Flow
 from prefect.utilities.callables import parameter_schema
+from prefect.utilities.schema_tools import validate
 
 from deployments.ownership import SET_DIRECTORY
 from tiering.prefect_api import Entry
@@ -54,7 +56,7 @@ def reveal_blocks(variables: Entry) -> Entry:
 
 
 def describe_deployment(entry: Entry, flow: Flow[..., Any], project: Path, pull: list[Entry] | None) -> Entry:
-    """Convert an entry of prefect.yaml, without its schedules, to the format of Prefect's API."""
+    """Convert an entry of prefect.yaml, without its schedules and its form, to the format of Prefect's API."""
     pool, limit = entry.get("work_pool") or {}, entry.get("concurrency_limit")
     limit = limit if isinstance(limit, dict) else {"limit": limit}
     wanted = {
@@ -63,8 +65,6 @@ def describe_deployment(entry: Entry, flow: Flow[..., Any], project: Path, pull:
         "tags": entry.get("tags") or [],
         "entrypoint": entry["entrypoint"],
         "parameters": entry.get("parameters") or {},
-        "parameter_openapi_schema": parameter_schema(flow).model_dump(mode="json", exclude_unset=True),
-        "enforce_parameter_schema": True,
         "work_pool_name": pool.get("name"),
         "job_variables": pool.get("job_variables") or {},
         "concurrency_limit": limit["limit"],
@@ -73,6 +73,21 @@ def describe_deployment(entry: Entry, flow: Flow[..., Any], project: Path, pull:
     }
     wanted |= {"work_queue_name": pool["work_queue_name"]} if pool.get("work_queue_name") else {}
     return dict(json.loads(json.dumps(wanted, default=str)))  # YAML has dates
+
+
+def describe_form(flow: Flow[..., Any], parameters: Entry, choices: Mapping[str, Sequence[str]]) -> Entry:
+    """Return a deployment's parameter schema, in which each parameter of `choices` is a list to choose from.
+
+    The schema is not enforced while a value that a person has set breaks it, such as a dataset that the policy has
+    lost. Prefect would refuse the deployment, and dropping the value would widen its runs. They fail instead.
+    """
+    schema = parameter_schema(flow).model_dump(mode="json", exclude_unset=True)
+    for name, described in schema.get("properties", {}).items():
+        for alternative in described.get("anyOf", [described]):
+            if choices.get(name) and alternative.get("type") == "string":
+                alternative["enum"] = list(choices[name])
+    is_valid = not validate(parameters, schema, ignore_required=True)
+    return {"parameter_openapi_schema": schema, "enforce_parameter_schema": is_valid}
 
 
 def describe_schedule(schedule: Entry) -> Entry:

@@ -54,7 +54,7 @@ def full_name(key: str) -> str:
 
 def checksums_of(entries: Mapping[str, Entry]) -> dict[str, str]:
     """Compute the checksums that a file of these deployments ends with."""
-    return {name: " ".join(_checksum(entry.get(key)) for key in KEYS) for name, entry in entries.items()}
+    return {name: " ".join(checksum_of(entry.get(key)) for key in KEYS) for name, entry in entries.items()}
 
 
 def find_edits(document: Entry, originals: Sequence[Checksums]) -> Edits:
@@ -96,7 +96,8 @@ def _import_path(entry: Entry) -> str:
     return str(entry["entrypoint"]).removeprefix("./").replace(".py:", ".").replace(":", ".").replace("/", ".")
 
 
-def _checksum(value: object) -> str:
+def checksum_of(value: object) -> str:
+    """Return six hexadecimal digits that depend on a YAML value, but not on the order of its keys."""
     return hashlib.sha256(json.dumps(_plain(value)).encode()).hexdigest()[:6]
 
 

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import zoneinfo
 from contextlib import closing
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from prefect.server.events.schemas.automations import Automation
 from prefect.server.events.schemas.events import ReceivedEvent
 from prefect.workers.process import ProcessWorker
 
-from deployments import bringup
+from deployments import apply, bringup
 from deployments.runs import reconcile
 from tests.deployments.projects import PROTECTED, SETTINGS
 from tests.deployments.shared_server import LOGIN, Shared, add_deployment, add_other_project, add_run, add_secret
@@ -104,6 +105,14 @@ def project(tmp_path):
     return tmp_path
 
 
+@pytest.fixture
+def in_project(project, monkeypatch):
+    """Prepare for deploys in this process, which save seconds of imports each."""
+    monkeypatch.chdir(project)
+    yield
+    zoneinfo.reset_tzpath()
+
+
 def run_to_end(shared, name, **parameters):
     path = f"/deployments/{shared.deployment(name)['id']}/create_flow_run"
     run = shared.api.request("POST", path, {"parameters": parameters})["id"]
@@ -167,6 +176,70 @@ def test_a_deploy_keeps_what_people_changed_and_removes_what_is_gone(shared, pro
     assert (ours["version"], ours["paused"]) == ("7", True)
     assert {(one["slug"], one["schedule"]["cron"], one["active"]) for one in ours["schedules"]} > expected
     assert ours["job_variables"]["env"]["TIERING_NOTIFY_URLS"] == NOTIFY
+
+
+@pytest.mark.usefixtures("in_project")
+@pytest.mark.parametrize("how", ["by the API", "by prefect deploy", "over release 0.3.0"])
+def test_edits_in_prefect_stay_until_they_are_reset(shared, project, how, monkeypatch):
+    monkeypatch.setenv("RELEASE", "7")
+    api, names = shared.api, ("edited", "deleted", "dry", "gone", "plain")
+
+    def deploy(cron, *reset):
+        more = {"version": "{{ $RELEASE }}"} if how == "by prefect deploy" else {}
+        parameters = {"parameters": {"data_class": "news_data", "dry_run": False}}
+        define(project, *(entry(name, "flows.lifecycle.expire", "s", cron=cron) | parameters | more for name in names))
+        return {edit.name: edit.action for edit in apply.deploy(api, reset=reset).edits}
+
+    def on_server():
+        found = {name: shared.deployment(f"expire/{name}") for name in names}
+        assert {one["parameters"]["data_class"] for one in found.values()} == {"news_data"}
+        assert not [schedule for one in found.values() for schedule in one["schedules"] if schedule["parameters"]]
+        crons = {name: [schedule["schedule"]["cron"] for schedule in one["schedules"]] for name, one in found.items()}
+        return crons, [name for name, one in found.items() if one["parameters"]["dry_run"]]
+
+    assert deploy("1 1 1 1 *") == {}
+    found = {name: shared.deployment(f"expire/{name}") for name in names}
+    path = {name: f"/deployments/{one['id']}" for name, one in found.items()}
+    schedule = {name: f"{path[name]}/schedules/{one['schedules'][0]['id']}" for name, one in found.items()}
+    choices = found["plain"]["parameter_openapi_schema"]["properties"]
+    assert "news_data" in choices["data_class"]["anyOf"][0]["enum"]
+    assert "market_bars" in choices["dataset"]["anyOf"][0]["enum"]
+    if how == "over release 0.3.0":
+        for name, one in found.items():
+            del one["job_variables"]["tiering"]["applied"], one["job_variables"]["tiering"]["version"]
+            api.request("PATCH", path[name], {"job_variables": one["job_variables"]})
+    as_the_dialog = {"schedule": {"cron": "9 9 9 9 *", "timezone": "UTC"}, "parameters": {"data_class": None}}
+    api.request("PATCH", schedule["edited"], as_the_dialog)
+    api.request("DELETE", schedule["deleted"])
+    api.request("PATCH", path["dry"], {"parameters": {"data_class": None, "dry_run": True}})
+    api.request("DELETE", path["gone"])
+
+    edits = ["expire/edited s", "expire/deleted s", "expire/dry dry_run", "expire/gone s"]
+    kept = {"edited": ["9 9 9 9 *"], "deleted": [], "gone": []}
+    for _ in range(2):
+        assert deploy("1 1 1 1 *") == dict.fromkeys(edits, "left")
+        assert on_server() == (dict.fromkeys(names, ["1 1 1 1 *"]) | kept, ["dry"])
+    assert deploy("2 2 2 2 *") == dict.fromkeys(edits, "conflict") | {"expire/dry dry_run": "left"}
+    assert on_server() == (dict.fromkeys(names, ["2 2 2 2 *"]) | kept, ["dry"])
+
+    assert deploy("2 2 2 2 *", "expire/d*") == {"expire/edited s": "left", "expire/gone s": "left"}
+    assert deploy("2 2 2 2 *", "*") == {}
+    assert on_server() == (dict.fromkeys(names, ["2 2 2 2 *"]), [])
+
+
+@pytest.mark.usefixtures("in_project")
+def test_a_dataset_that_was_set_in_prefect_stays_when_the_policy_loses_it(shared, project):
+    define(project, entry("all", "flows.lifecycle.archive"))
+    apply.deploy(shared.api)
+    path = f"/deployments/{shared.deployment('archive/all')['id']}"
+    shared.api.request("PATCH", path, {"parameters": {"dataset": "index_bars"}})
+    shipped = (PROJECT / "deployments/policies.yaml").read_text()
+    (project / "own.yaml").write_text(shipped.replace("index_bars", "other_bars"))
+    shared.tiering(project, "deploy", TIERING_POLICIES="own.yaml")
+    assert shared.deployment("archive/all")["parameters"] == {"dataset": "index_bars"}
+    assert "archive/*s" in shared.tiering(project, "deploy", "--reset", "archive/*s", code=2)["error"]["subject"]
+    shared.tiering(project, "deploy", "--reset", "archive/all")
+    assert shared.deployment("archive/all")["parameters"] == {}
 
 
 def test_name_clashes_and_a_second_installation_are_refused_before_any_change(shared, project):

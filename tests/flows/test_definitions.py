@@ -50,6 +50,9 @@ def read_deployments(client: SyncPrefectClient) -> dict[str, Any]:
     for one in found:
         one["global_concurrency_limit"].pop("name")  # it holds the deployment's id
         one["job_variables"].pop("tiering", None)  # our mark
+        for described in one["parameter_openapi_schema"]["properties"].values():
+            if described["title"] in ("data_class", "dataset"):  # the choices, which only the policy file knows
+                described.get("anyOf", [described])[0].pop("enum", None)
         one["schedules"].sort(key=lambda schedule: schedule["slug"])  # those created together have no defined order
     return {f"{flows[one['flow_id']]}/{one['name']}": plain(one) for one in found}
 
@@ -66,13 +69,13 @@ def test_apply_matches_prefect_deploy(prefect_environment: dict[str, str], clien
     for count in (every, 0):  # they are recognised without their mark, and get it back
         assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"{count} of {every} changed"
 
-    # A manual change on the server is reverted, in that deployment only; a paused schedule stays paused.
+    # Removed tags are restored, in that deployment only; a paused schedule stays paused.
     there = client.request("GET", f"/deployments/name/{NAME}").json()
     (schedule,) = there["schedules"]
     path = f"/deployments/{there['id']}"
     client.request("PATCH", f"{path}/schedules/{schedule['id']}", json={"active": False})
     assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"0 of {every} changed"
-    client.request("PATCH", path, json={"parameters": there["parameters"] | {"dry_run": True}, "tags": []})
+    client.request("PATCH", path, json={"tags": []})
     assert read_deployments(client) != ours
     assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"1 of {every} changed"
     ours[NAME]["schedules"][0]["active"] = False

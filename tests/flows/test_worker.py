@@ -130,6 +130,41 @@ def test_manual_run_reports_its_result_by_exit_code(
     assert "refused by the test" in run.state.message
 
 
+def test_a_deployment_of_one_class_never_runs_for_all(
+    world: World, watch: Callable[..., subprocess.CompletedProcess[str]], client: SyncPrefectClient
+) -> None:
+    found = client.request("GET", "/deployments/name/expire/market-data").json()
+    path = f"/deployments/{found['id']}"
+    for days in (3660, 0):
+        world.insert_day(days_ago(days))  # market data past its retention
+
+    def run(deployment: str, **parameters: Any) -> FlowRun:
+        body = {"parameters": parameters | {"at": NOW.isoformat()}, "enforce_parameter_schema": False}  # as a schedule
+        run_id = client.request("POST", f"{deployment}/create_flow_run", json=body).json()["id"]
+        wait_until(lambda: (state := client.read_flow_run(run_id).state) and state.is_final(), "the run to end")
+        return client.read_flow_run(run_id)
+
+    try:
+        client.request("PATCH", path, json={"parameters": found["parameters"] | {"dry_run": True}})
+        nulls = run(path, data_class=None, dataset=None, dry_run=None)
+        client.request("PATCH", path, json={"parameters": {"dry_run": True}})
+        missing = run(path)
+        client.request(
+            "PATCH", path, json={"job_variables": {"env": {}}}
+        )  # without our mark, as after `prefect deploy`
+        empty = run(path, data_class="")
+    finally:
+        client.request("PATCH", path, json={key: found[key] for key in ("parameters", "job_variables")})
+    for ended in (nulls, missing, empty):
+        assert (ended.name, ended.state_name) == ("expire market_data 2024-06-20 (dry run)", "Completed")
+        assert ended.parameters["data_class"] == "market_data"
+    assert states(world) == []
+    archive = client.request("GET", "/deployments/name/archive/all").json()["id"]
+    assert (
+        run(f"/deployments/{archive}", data_class=None, dry_run=True).name == "archive everything 2024-06-20 (dry run)"
+    )
+
+
 def runs_named(client: SyncPrefectClient, name: str) -> list[FlowRun]:
     found = client.request("POST", "/flow_runs/filter", json={"flow_runs": {"name": {"any_": [name]}}}).json()
     runs = [FlowRun.model_validate(one) for one in found]

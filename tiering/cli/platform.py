@@ -148,17 +148,22 @@ def deploy(
     take_over: Annotated[
         bool, typer.Option("--take-over", help="Replace the deployments of an installation that has moved here.")
     ] = False,
+    reset: Annotated[
+        list[str] | None,
+        typer.Option(metavar="<deployment>", help="Discard its edits in Prefect. A name, or a pattern such as '*'."),
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Deploy the flows to your own Prefect server.
 
     Creates or updates the work pool, deployments and automations on the server of PREFECT_API_URL,
-    and schedules the first backups. Other projects' objects, paused schedules and schedules added in the UI stay as
-    they are. See docs/guides/your-prefect.md.
+    and schedules the first backups. Other projects' objects stay as they are, and so do the parameters and
+    schedules that were edited, paused, added or deleted in Prefect. See docs/guides/your-prefect.md.
 
     Examples:
         tiering deploy --pool tiering --dry-run
         tiering deploy --pool tiering
+        tiering deploy --reset expire/news-data
     """
     from tiering.monitor.orchestration import check_setup, check_version, check_workers
     from tiering.settings import require_prefect_server
@@ -170,7 +175,9 @@ def deploy(
         version = server.check()
         sys.path.append(os.getcwd())  # prefect.yaml may name flows of the user's
         with out.progress("deploying"):
-            done = _deployments("apply").deploy(server, pool, dry_run=dry_run, take_over=take_over, forward=True)
+            done = _deployments("apply").deploy(
+                server, pool, dry_run=dry_run, take_over=take_over, forward=True, reset=reset or ()
+            )
             if not dry_run:
                 _deployments("first_backups").schedule_first_backups(server, done.changes)
         pools = [one.name for one in done.changes if one.kind == "work pool"]
@@ -183,6 +190,7 @@ def deploy(
     out.emit(document, as_json, *([out.Table("", heads, rows)] if rows else []))
     counts = Counter(one["action"] for one in changes)
     summary = ", ".join(f"{counts[one]} {one}" for one in ("created", "changed", "removed", "left", "unchanged"))
+    summary += f", {counts['conflict']} in conflict" if counts["conflict"] else ""
     out.note("\n".join([f"{'Would deploy' if dry_run else 'Deployed'} to {server.address}: {summary}.", *notes]))
 
 

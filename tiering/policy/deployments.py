@@ -44,7 +44,7 @@ _TRANSITIONS = {
     ),
     "compress": ("compression", 12, "Compresses the warm units of {} past their compression age, in place."),
     "warm_to_cold": ("warm_to_cold", 17, "Exports the units of {} past their warm age to the lake."),
-    "expire": ("retention", 20, "Expires the units of {} past their retention, unless under legal hold."),
+    "expire": ("retention", 20, "Deletes the units of {} past their retention, unless under legal hold."),
 }
 """Flow → the age that makes a unit due, the hour of its daily run, and the description."""
 
@@ -196,7 +196,7 @@ def _moves(data_class: str, datasets: Sequence[Dataset]) -> Iterator[Deployment]
                 f"lifecycle.{flow}",
                 name,
                 description.format(data_class),
-                ("lifecycle", data_class),
+                ("lifecycle", _hyphenated(flow), data_class),
                 _SELECTION | {"data_class": data_class},
                 _at(*CLASS_SCHEDULES.get(f"{_hyphenated(flow)}/{name}", default)),
                 _needs_of(due),

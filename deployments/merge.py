@@ -1,0 +1,218 @@
+"""Keep what a person has changed in one of our deployments, by a three-way comparison (decision 73). Pure.
+
+The three states are the definition, the server, and what was last applied, which the deployment's mark records under
+`applied`. A value on the server that differs from both is an edit.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+from deployments.edits import KEYS, Entry, checksum_of
+from tiering.policy.parameters import is_empty
+
+APPLIED = "applied"
+UNKNOWN = object()
+"""What was last applied, where no deploy has recorded it."""
+
+
+@dataclass(frozen=True)
+class KeptEdit:
+    """A value that somebody set in Prefect, and that a deploy leaves in place.
+
+    Attributes:
+        kind: `parameter` or `schedule`.
+        name: the parameter's name, or the schedule's slug.
+        is_conflict: the definition has changed too since the last deploy, and that change is not applied.
+    """
+
+    kind: str
+    name: str
+    found: str
+    defined: str
+    is_conflict: bool = False
+
+    @property
+    def detail(self) -> str:
+        """Both values, in one line."""
+        return f"{self.found} in Prefect; the policy {'now has' if self.is_conflict else 'has'} {self.defined}"
+
+
+@dataclass
+class MergedDeployment:
+    """What to apply to a deployment.
+
+    Attributes:
+        parameters: those of the definition, with the edited ones in their place.
+        schedules: the defined schedules that nobody has edited or deleted.
+        updates: schedule id → the fields to change in a schedule that is otherwise left alone.
+    """
+
+    parameters: Entry
+    schedules: list[Entry]
+    edits: list[KeptEdit] = field(default_factory=list)
+    updates: dict[str, Entry] = field(default_factory=dict)
+
+
+def record_definition(entry: Entry) -> Entry:
+    """Return what applying an entry of prefect.yaml will store. What only `prefect deploy` can evaluate is left out."""
+    parameters = _as_json(entry.get("parameters") or {})
+    schedules = {schedule["slug"]: _defined_schedule(schedule) for schedule in entry["schedules"]}
+    return {
+        "parameters": {name: value for name, value in parameters.items() if not _is_template(value)},
+        "schedules": {slug: schedule for slug, schedule in schedules.items() if schedule is not None},
+    }
+
+
+def record_evaluated(entry: Entry, merged: MergedDeployment, before: Entry, found: Entry) -> Entry:
+    """Complete `record_definition` with the values that `prefect deploy` has stored, or for an edit the earlier one."""
+    record, edited = record_definition(entry), {edit.name for edit in merged.edits}
+    defined = {"parameters": entry.get("parameters") or {}, "schedules": [one["slug"] for one in entry["schedules"]]}
+    stored = {
+        "parameters": found["parameters"],
+        "schedules": {schedule["slug"]: _stored_schedule(schedule) for schedule in found["schedules"]},
+    }
+    for part, names in defined.items():
+        for name in set(names) - record[part].keys():
+            source = before.get(part, {}) if name in edited else stored[part]
+            if name in source and not _is_template(source[name]):
+                record[part][name] = source[name]
+    return record
+
+
+def last_applied(found: Entry, mark: Entry | None, released: Collection[str]) -> Entry:
+    """Return what the last deploy applied. A part is missing if that is unknown, and then every difference is an edit.
+
+    Releases up to 0.3.0 and `prefect deploy` record nothing. If the server has exactly what a shipped prefect.yaml
+    had, by the checksums in `released`, nobody has edited it.
+    """
+    if mark and APPLIED in mark:
+        return dict(mark[APPLIED])
+    if mark:  # 0.3.0 applied the policy, which a shipped file says nothing about
+        return {}
+
+    def is_released(key: str, value: object) -> bool:
+        return any(checksums.split()[KEYS.index(key)] == checksum_of(value) for checksums in released)
+
+    applied = {}
+    if is_released("parameters", found["parameters"]):
+        applied["parameters"] = found["parameters"]
+    written = [_as_written(schedule) for schedule in found["schedules"]]
+    orders = itertools.islice(itertools.permutations(written), 24)  # the server does not keep the file's order
+    if any(is_released("schedules", list(order)) for order in orders):
+        applied["schedules"] = {schedule["slug"]: _stored_schedule(schedule) for schedule in found["schedules"]}
+    return applied
+
+
+def merge_deployment(
+    entry: Entry, found: Entry, applied: Entry, created: Mapping[str, bool], names: Collection[str]
+) -> MergedDeployment:
+    """Lay the edits on the server over a definition.
+
+    Args:
+        created: the slugs of the schedules that we have created, and whether each was defined as active.
+        names: the parameters that the flow takes.
+    """
+    merged = MergedDeployment(dict(entry.get("parameters") or {}), [])
+    _merge_parameters(merged, found["parameters"] or {}, applied.get("parameters"), names)
+    _merge_schedules(merged, entry["schedules"], found["schedules"], applied.get("schedules", {}), created)
+    for schedule in found["schedules"]:
+        if None in schedule["parameters"].values():  # the UI's dialog adds them unasked; runs would ignore them
+            overrides = _stored_schedule(schedule)["parameters"]
+            if not any(one["slug"] == schedule["slug"] for one in merged.schedules):
+                merged.updates.setdefault(schedule["id"], {})["parameters"] = overrides
+    return merged
+
+
+def _merge_parameters(merged: MergedDeployment, found: Entry, applied: Entry | None, names: Collection[str]) -> None:
+    """Keep each edited value. An emptied one is no edit: a deployment of one class must not cover all."""
+    defined = _as_json(merged.parameters)
+    for name, value in sorted(found.items()):
+        if name not in names or is_empty(value) or value == defined.get(name):
+            continue
+        is_template = _is_template(defined.get(name))
+        before = UNKNOWN if applied is None else applied.get(name, UNKNOWN if is_template else None)
+        if value == before or (is_template and before is UNKNOWN):
+            continue
+        merged.parameters[name] = value
+        is_conflict = before is not UNKNOWN and not is_template and before != defined.get(name)
+        merged.edits.append(KeptEdit("parameter", name, _show(value), _show(defined.get(name)), is_conflict))
+
+
+def _merge_schedules(
+    merged: MergedDeployment, wanted: list[Entry], found: list[Entry], applied: Entry, created: Mapping[str, bool]
+) -> None:
+    by_slug = {schedule["slug"]: schedule for schedule in found}
+    unnamed = [_stored_schedule(schedule) for schedule in found if schedule["slug"] is None]
+    has_none_left = bool(created) and by_slug.keys().isdisjoint(created)
+    for schedule in wanted:
+        slug, defined = schedule["slug"], _defined_schedule(schedule)
+        before, there = applied.get(slug, UNKNOWN), by_slug.get(slug)
+        is_conflict = slug not in created or (defined is not None and before not in (UNKNOWN, defined))
+        shown = _show_schedule(defined or {"schedule": schedule, "parameters": schedule.get("parameters")})
+        is_active = schedule.get("active") is not False
+        if there is None:
+            may_lack_slug = defined in unnamed or (defined is None and before is UNKNOWN and bool(unnamed))
+            if (slug in created or has_none_left) and not may_lack_slug:  # a new slug must not re-arm a purge either
+                merged.edits.append(KeptEdit("schedule", slug, "deleted", shown, is_conflict))
+            else:
+                merged.schedules.append(schedule)
+            continue
+        stored = _stored_schedule(there)
+        is_unedited = stored in (defined, before) or (defined is None and before is UNKNOWN)
+        is_switched_on = there["active"] and not is_active and created.get(slug) is False
+        if is_unedited and not is_switched_on:
+            merged.schedules.append(schedule)
+            continue
+        shown += "" if is_active else ", inactive"
+        merged.edits.append(KeptEdit("schedule", slug, _show_schedule(stored), shown, is_conflict))
+        if is_active != created.get(slug, is_active):
+            merged.updates[there["id"]] = {"active": is_active}
+    for slug in sorted(created.keys() & by_slug.keys() & applied.keys() - {one["slug"] for one in wanted}):
+        if (stored := _stored_schedule(by_slug[slug])) != applied[slug]:  # neither side loses: it stays, but paused
+            merged.edits.append(KeptEdit("schedule", slug, f"{_show_schedule(stored)}, now paused", "none", True))
+            merged.updates[by_slug[slug]["id"]] = {"active": False}
+
+
+def _defined_schedule(schedule: Entry) -> Entry | None:
+    """Convert a schedule of prefect.yaml as `_stored_schedule` would read it back; None unless it is a plain cron."""
+    if "cron" not in schedule or _is_template(schedule):
+        return None
+    times = {"cron": schedule["cron"], "timezone": schedule.get("timezone"), "day_or": schedule.get("day_or", True)}
+    return _stored_schedule({"schedule": times, "parameters": _as_json(schedule.get("parameters") or {})})
+
+
+def _stored_schedule(schedule: Entry) -> Entry:
+    """Reduce a schedule on the server to what decides its runs, apart from a pause."""
+    parameters = {name: value for name, value in schedule["parameters"].items() if value is not None}
+    return {"schedule": schedule["schedule"], "parameters": parameters}
+
+
+def _as_written(schedule: Entry) -> Entry:
+    """Write a schedule on the server as a shipped prefect.yaml had it."""
+    times = {key: schedule["schedule"].get(key) for key in ("cron", "timezone")}
+    parameters = {"parameters": schedule["parameters"]} if schedule["parameters"] else {}
+    return times | {"slug": schedule["slug"]} | parameters
+
+
+def _show_schedule(schedule: Entry) -> str:
+    times = schedule["schedule"]
+    words = [times.get("cron"), times.get("rrule"), times.get("interval") and f"every {times['interval']} s"]
+    words += [times.get("timezone"), times.get("day_or") is False and "(day and weekday)"]
+    words += [f"{name}={_show(value)}" for name, value in sorted((schedule["parameters"] or {}).items())]
+    return " ".join(str(word) for word in words if word)
+
+
+def _show(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False, default=str)
+
+
+def _as_json(values: Entry) -> Entry:
+    return dict(json.loads(_show(values)))  # YAML has dates
+
+
+def _is_template(value: object) -> bool:
+    return "{{" in _show(value)
