@@ -266,6 +266,16 @@ deployments:
     schedules:
       - {cron: "0 22 * * 6", timezone: UTC, slug: compact-all-weekly}
 
+  - name: all
+    description: Reads the lake within a budget, and repairs missing and damaged objects.
+    tags: [tiering, recovery, scrub]
+    entrypoint: flows.scrub.scrub
+    parameters: {dataset: null, budget_gib: 10, dry_run: false}
+    work_pool: *work_pool
+    concurrency_limit: *one_at_a_time
+    schedules:
+      - {cron: "0 23 * * *", timezone: UTC, slug: scrub-all-daily}
+
   - name: range
     description: Copies a range of cold rows into the warm tier as temporary read copies; pass the range.
     tags: [tiering, lifecycle, rehydrate]
@@ -630,6 +640,7 @@ generated:
   flows.reconcile.reconcile/all: a0bd45 ca09ee 42d5e0 dda446 809c68 4f53cd
   flows.placement.placement/all: ca6576 10f39c 40bf61 dda446 809c68 2d9874
   flows.compact.compact/all: 00183b 23c46e 40bf61 dda446 809c68 19261f
+  flows.scrub.scrub/all: b206cb dca058 72a0dc dda446 809c68 c95768
   flows.rehydrate.rehydrate/range: a72c67 9bcdf9 4c2088 dda446 809c68 4f53cd
   flows.backup.backup/postgresql-full: cab783 8e9d66 3c4330 dda446 809c68 fc14fc
   flows.backup.backup/postgresql-incremental: 090c15 8e9d66 974e0e dda446 809c68 fc9a42

@@ -197,7 +197,7 @@ def _unknown_subject(entry: Entry, policies: Policies, deployments: Collection[D
     """Return the class, dataset or store that the user's deployment of one of our flows names and the policy lacks."""
     flow = key_of(entry).partition("/")[0]
     known: dict[str, Collection[object]] = {}
-    if flow.startswith(("flows.lifecycle.", "flows.placement.", "flows.compact.")):
+    if flow.startswith(("flows.lifecycle.", "flows.placement.", "flows.compact.", "flows.scrub.")):
         moving = [dataset for dataset in policies.datasets if dataset.state == "moves"]
         known = {"data_class": {one.policy.name for one in moving}, "dataset": {one.name for one in moving}}
     elif flow == "flows.backup.backup":

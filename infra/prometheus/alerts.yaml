@@ -74,6 +74,15 @@ groups:
       summary: An expiry took an unusual share of a dataset, or followed a shortened retention or a load of old rows.
       description: '`tiering undo` lists the units, and until when they can be brought back; see docs/runbooks/undo.md.'
       runbook: docs/runbooks/alerts.md#unusualexpiry
+  - alert: LakeObjectDamaged
+    expr: tiering_damaged_objects > 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: A lake object is missing or damaged.
+      description: '`tiering scrub` repairs it if an intact copy exists; see docs/runbooks/damaged-object.md.'
+      runbook: docs/runbooks/alerts.md#lakeobjectdamaged
   - alert: GatewayDown
     expr: tiering_gateway_unreachable_documents > 0
     for: 60s
@@ -149,6 +158,15 @@ groups:
       summary: A unit is quarantined, and does not move.
       description: '`tiering explain DATASET` has the cause. Correct the rows or the suite, then run `tiering release UNIT`.'
       runbook: docs/runbooks/alerts.md#unitquarantined
+  - alert: LakeObjectRepaired
+    expr: tiering_repaired_objects > 0
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: A missing or damaged lake object was restored from another copy.
+      description: No row is lost. Unless it follows a restore or failover, find out what deleted or changed the object.
+      runbook: docs/runbooks/alerts.md#lakeobjectrepaired
   - alert: RegionBehind
     expr: tiering_region_lag > 10
     for: 0s

@@ -12,7 +12,7 @@ from tiering.errors import PolicyError
 from tiering.policy.parser import parse_policies
 
 MOVES = {"hot-to-warm/telemetry", "warm-to-cold/telemetry", "expire/telemetry"}
-MINIMAL = MOVES | {"sweep/all", "reconcile/all", "compact/all", "rehydrate/range"}
+MINIMAL = MOVES | {"sweep/all", "reconcile/all", "compact/all", "scrub/all", "rehydrate/range"}
 BACKUPS = {"backup/postgresql-full", "backup/lake-full", "backup-retention/all", "log-gaps/all", "recover/on-demand"}
 ALONE = ("hot_mongo_url", "redis_url")
 
@@ -73,7 +73,7 @@ def test_document_does_not_depend_on_the_working_directory(derived, tmp_path, mo
             "warm_to_cold: 6mo",
             "compression: 8d",
             {"compress/telemetry"},
-            {"warm-to-cold/telemetry", "compact/all", "rehydrate/range"},
+            {"warm-to-cold/telemetry", "compact/all", "scrub/all", "rehydrate/range"},
         ),
         ("unit: 1d", "unit: 1d, overrides: {compression: 8d}", {"compress/telemetry"}, set()),
         ("unit: 1d", "unit: 1d, storage: {GLACIER_IR: 1y}", {"archive/all"}, set()),

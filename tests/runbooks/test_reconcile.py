@@ -1,10 +1,14 @@
-"""The runbook for reconciling the stores."""
+"""The runbooks for reconciling the stores and for a damaged lake object."""
 
 import pytest
 
+from tests.lifecycle.world import own_policies
 from tests.runbooks.pages import follows
 from tests.together import undone
 from tests.together.installation import NOW, days_ago
+from tiering.monitor.data import collect_damage
+from tiering.monitor.plan.alerts import evaluate, firing
+from tiering.stores.opening import open_stores
 
 pytestmark = pytest.mark.slow
 
@@ -40,3 +44,27 @@ def test_rows_that_are_in_no_store_are_written_off(site, shell):
 
     shell.follow("reconcile", "Verification")
     assert site.count("market_bars") == 10
+
+
+@follows("damaged-object", "Diagnosis", "Resolution")
+def test_damaged_object_fires_an_alert_and_is_repaired(site, shell, fresh_settings):
+    def alerts():
+        with open_stores(fresh_settings, own_policies()) as stores:
+            return firing(evaluate({}, collect_damage(stores).values, 0))
+
+    site.add_bars(NOW, 10)
+    site.add_bars(days_ago(900), 10)
+    site.move("market_bars", "hot-to-warm", "warm-to-cold")
+    site.sweep_at_once()
+    site.ok("backup", "lake", "--no-prove")
+    assert alerts() == []
+    site.destroy_object(*site.lake_keys())
+    site.sweep_at_once()
+    assert alerts() == [("LakeObjectDamaged", "market_bars")]
+
+    [found] = shell.follow("damaged-object", "Diagnosis", codes={"scrub": 3})
+    assert "vault" in found.out
+    shell.follow("damaged-object", "Resolution")
+
+    assert alerts() == [("LakeObjectRepaired", "market_bars")]
+    assert site.count("market_bars") == 20

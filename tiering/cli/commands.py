@@ -103,6 +103,7 @@ SECTIONS = {
         "health": "monitor:health",
         "doctor": "monitor:doctor",
         "fsck": "lifecycle.maintenance:fsck",
+        "scrub": "scrub:scrub",
         "monitor": "monitor:monitor",
         "alerts": "monitor:alerts_app",
     },

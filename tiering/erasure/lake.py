@@ -83,14 +83,28 @@ def open_object(stores: Stores, objects: S3Objects, key: str) -> Iterator[IO[byt
 
 
 def find(stores: Stores, dataset: Dataset, person: Person, skipped: Collection[str] = ()) -> list[PersonRows]:
-    """Find the objects of a dataset that contain the person's rows, including superseded and unknown ones."""
+    """Find the objects of a dataset that contain the person's rows, including superseded and unknown ones.
+
+    A superseded object that is too damaged to be searched counts as having one such row, and so is deleted.
+
+    Raises:
+        CorruptCopy: another object is damaged.
+    """
     keys = [key for key in object_keys(stores, dataset) if key not in skipped]
     absent = {stores.key(record.location) for record in _absent(stores, dataset)} if keys else set()
 
     def count(key: str) -> int:
-        with suppress(errors.NotFound), open_object(stores, stores.objects, key) as file:  # or swept meanwhile
-            return 0 if key in absent else person_parquet.count_person(file, dataset, person)
-        return 0
+        try:
+            with open_object(stores, stores.objects, key) as file:
+                return 0 if key in absent else person_parquet.count_person(file, dataset, person)
+        except errors.NotFound:  # swept meanwhile
+            return 0
+        except errors.CorruptCopy as exc:
+            location = stores.location(key)
+            if any(item.location == location for item in stores.ledger.trash(dataset.name)):
+                return 1
+            hint = f"Run `tiering scrub --object {location}`, then erase again."
+            raise errors.CorruptCopy("search", location, exc.cause, hint) from exc
 
     with ThreadPoolExecutor(PARALLEL_READS, "erase-find") as pool:
         counts = dict(zip(keys, pool.map(count, keys), strict=True))
@@ -106,7 +120,7 @@ def times_after(
 ) -> Iterator[datetime]:
     """Yield the times of the person's rows in these places that are dated after `until`."""
     for key in (stores.key(item.place) for item in places if item.store == "lake"):
-        with suppress(errors.NotFound), open_object(stores, stores.objects, key) as file:
+        with suppress(errors.NotFound, errors.CorruptCopy), open_object(stores, stores.objects, key) as file:
             yield from person_parquet.times_after(file, dataset, person, until)
 
 
@@ -315,9 +329,9 @@ def _successor(stores: Stores, place: PersonRows, current: Mapping[datetime, Uni
     if begin is None:
         return None
     if begin not in current:  # emptied, unless it has other rows too: the superseded object of a unit that is hot again
-        with suppress(errors.NotFound), open_object(stores, stores.objects, key) as file:
+        with suppress(errors.NotFound, errors.CorruptCopy), open_object(stores, stores.objects, key) as file:
             return "" if read_footer(file)[1] == sum(place.counts.values()) else None
-        return ""
+        return None
     return stores.key(current[begin].location) if current[begin].tier is Tier.COLD else None
 
 

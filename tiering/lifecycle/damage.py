@@ -28,20 +28,32 @@ def check_object(stores: Stores, live: LiveObject, *, is_recorded: bool) -> Find
     """
     finding = _read_and_compare(stores, live)
     if is_recorded:
-        with stores.warm.transaction("record the check of", live.location) as connection:
-            put_check(connection, live.location, finding.text if finding else "")
+        record_check(stores, live, finding)
     return finding
+
+
+def record_check(stores: Stores, live: LiveObject, finding: Finding | None) -> None:
+    """Record the result of `check_object`."""
+    with stores.warm.transaction("record the check of", live.location) as connection:
+        put_check(connection, live.location, finding.code if finding else "")
+
+
+def describe_damage(operation: str, live: LiveObject) -> errors.CorruptCopy:
+    """Build the error of an operation that has met a damaged object."""
+    cause = f"{live.location} is damaged: its sha256 is not the one recorded"
+    return errors.CorruptCopy(operation, live.subject, cause, f"Run `tiering scrub --object {live.location}`.")
 
 
 def _read_and_compare(stores: Stores, live: LiveObject) -> Finding | None:
     key = stores.key(live.location)
+    wrong_hash = Finding(Code.WRONG_HASH, live.subject, f"{live.location} differs from what was written")
     try:
         if finding := compare_listing(live, stores.objects.stat(key)):
             return finding
         if live.sha256 and stores.objects.digest(key) != live.sha256:
-            return Finding(Code.WRONG_HASH, live.subject, f"{live.location} differs from what was written")
+            return wrong_hash
     except errors.NotFound:
         return compare_listing(live, None)
     except errors.InDeepArchive:
-        return None
+        return wrong_hash if live.problem == Code.WRONG_HASH else None
     return None

@@ -234,16 +234,16 @@ def fetched(stores: Stores, record: UnitRecord) -> Iterator[IO[bytes]]:
     Raises:
         CorruptCopy: the size or hash does not match the ledger.
     """
+    hint = f"All other copies are kept. If the unit is cold, run `tiering scrub --object {record.location}`."
     with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
-        fetch_into(stores.objects, stores.key(record.location), file, record.size_bytes or STORED_BYTES_MAX)
+        try:
+            fetch_into(stores.objects, stores.key(record.location), file, record.size_bytes or STORED_BYTES_MAX)
+        except errors.CorruptCopy as exc:
+            raise errors.CorruptCopy(exc.operation, record.location, exc.cause, hint) from exc
         file.seek(0)
         digest: Any = hashlib.file_digest(file, "sha256")
         if record.sha256 and digest.hexdigest() != record.sha256:
-            raise errors.CorruptCopy(
-                "read back",
-                str(record.unit),
-                f"sha256 of {record.location} is not the one recorded",
-                "All other copies are kept. Restore the object from a backup or an older version.",
-            )
+            cause = f"sha256 of {record.location} is not the one recorded"
+            raise errors.CorruptCopy("read back", str(record.unit), cause, hint)
         file.seek(0)
         yield file

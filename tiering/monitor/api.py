@@ -27,7 +27,13 @@ from tiering.gateway.stores.server import Server as GatewayServer
 from tiering.model.backup import StoreName
 from tiering.model.watched import Sample, Series
 from tiering.monitor.backups import collect_archive_gaps, collect_overdue_backups
-from tiering.monitor.data import collect_data, collect_divergences, collect_quarantines, has_trading_hours
+from tiering.monitor.data import (
+    collect_damage,
+    collect_data,
+    collect_divergences,
+    collect_quarantines,
+    has_trading_hours,
+)
 from tiering.monitor.docs import DataDocs
 from tiering.monitor.outbox import MESSAGES_MAX, Outbox
 from tiering.monitor.pages.site import Site
@@ -93,6 +99,7 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Targ
         checks: list[Check] = [
             ("the datasets", partial(_collect_data, settings, stores), DATA_POLLS),
             ("the ledger", partial(collect_quarantines, stores), MINUTE_POLLS),
+            ("the lake's objects", partial(collect_damage, stores), DATA_POLLS),
             ("the high-water marks", partial(collect_divergences, stores), DATA_POLLS),
         ]
         if has_backups and settings.backup_key:

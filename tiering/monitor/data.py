@@ -20,6 +20,7 @@ from tiering.model.watched import Sample, Series
 from tiering.monitor.stores.units import quarantine_counts
 from tiering.originals.stores.ledger import followed_until
 from tiering.stores.ledger import catalogue as backup_rows
+from tiering.stores.ledger.object_checks import list_damaged, list_repaired
 from tiering.stores.ledger.survey import paged
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
@@ -65,6 +66,20 @@ def collect_quarantines(stores: Stores) -> Sample:
         Series("dataset_quarantines", name): f"It has {plural(count, 'such unit')}." for name, count in counts.items()
     }
     return Sample(values | {Series("quarantined_units"): float(sum(counts.values()))}, details=details)
+
+
+def collect_damage(stores: Stores) -> Sample:
+    """Count, for each dataset that has any, the lake objects that are damaged and those repaired in the last day."""
+    with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
+        damaged, repaired = list_damaged(connection), list_repaired(connection, timedelta(days=1))
+    values: dict[Series, float] = {}
+    details = {}
+    for metric, objects in (("damaged_objects", damaged), ("repaired_objects", repaired)):
+        for location, dataset in objects.items():
+            series = Series(metric, dataset)
+            values[series] = values.get(series, 0.0) + 1
+            details[series] = f"{plural(int(values[series]), 'object')}, such as {location}."
+    return Sample(values, details=details)
 
 
 def collect_divergences(stores: Stores) -> Sample:

@@ -1,8 +1,8 @@
 """Derive the Prefect deployments and their schedules from the policy file and the configured servers.
 
 The daily order, in UTC, is: hot to warm (01:00), compress (12:00), warm to cold (17:00), archive (19:00), expire
-(20:00), sweep (21:30). Names and slugs never change, even where a slug names a frequency: Prefect recognises a paused
-schedule by its slug.
+(20:00), sweep (21:30), scrub (23:00). Names and slugs never change, even where a slug names a frequency: Prefect
+recognises a paused schedule by its slug.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from tiering.model import Dataset, Form, Policies, Span, StorageClass
 from tiering.model.backup import BackupKind, BackupSchedule, StoreName, StoreStrategy
 from tiering.model.recovery import Objective
 from tiering.model.scaling import Scaled
+from tiering.model.scrub import BUDGET_GIB
 from tiering.policy import backups, gateway, recovery, schedules
 from tiering.policy.classes import deployment_name
 from tiering.policy.reader import Key, read_sections, suggest
@@ -250,6 +251,12 @@ def _upkeep(datasets: Sequence[Dataset], stores: Collection[str]) -> Iterator[De
         text = "Compacts small lake files, so that Iceberg readers open fewer."
         times, needs = _at("0 22 * * 6", "compact-all-weekly"), _needs_of(cold)
         yield Deployment("compact.compact", "all", text, ("lifecycle", "compact"), _SELECTION, times, needs)
+        text = "Reads the lake within a budget, and repairs missing and damaged objects."
+        values, times = (
+            {"dataset": None, "budget_gib": BUDGET_GIB, "dry_run": False},
+            _at("0 23 * * *", "scrub-all-daily"),
+        )
+        yield Deployment("scrub.scrub", "all", text, ("recovery", "scrub"), values, times)
         text = "Copies a range of cold rows into the warm tier as temporary read copies; pass the range."
         values = {"dataset": min(cold, key=lambda one: one.name != BARS).name}
         values |= {"begin": "2000-01-01T00:00:00Z", "end": "2000-01-02T00:00:00Z", "keep_for": "7d", "at": None}

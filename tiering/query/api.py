@@ -33,6 +33,7 @@ from tiering.lifecycle.definitions.check import require_definition
 from tiering.model import Column, Form, Kind
 from tiering.model.table_time import epoch_number, is_epoch
 from tiering.query import tables
+from tiering.query.damage import explain_failure
 from tiering.query.engine import Bound, Progress, Scan, opened
 from tiering.query.plan.syntax import find_needs, require_data_only, require_select
 from tiering.query.replicas import with_replica
@@ -81,6 +82,7 @@ def query(
     Raises:
         BadQuery: the SQL is invalid, is not a single SELECT, accesses files, hosts or settings, or applies
             an operation to a column that cannot give PostgreSQL's answer.
+        CorruptCopy: a lake object is damaged.
         InDeepArchive: some rows must be restored first. The restore was requested, and the error says when to retry.
         NotReconciled: a store was restored and the answer could be short, or a unit's lake object is missing.
         StoreUnavailable: a server is down, or units moved during every attempt.
@@ -88,7 +90,7 @@ def query(
     """
     with (
         opened(stores, memory_limit, threads) as engine,
-        _naming_missing_objects(stores) as scans,
+        _naming_bad_objects(stores) as scans,
         _stopped_after(timeout, engine, progress) as progress,
     ):
         select = require_select(duck.parse(engine, statement))
@@ -124,7 +126,7 @@ def stored_view(
     Unless `is_fetched`, the caller defines the view.
     """
     require_definition(stores, scan.dataset)
-    with opened(stores, memory_limit, threads) as engine, _naming_missing_objects(stores) as scans:
+    with opened(stores, memory_limit, threads) as engine, _naming_bad_objects(stores) as scans:
         scans.append(scan)
         if is_fetched:
             _fetch(engine, stores, scan, lambda *_: None, may_use_replica)
@@ -165,8 +167,8 @@ def _stopped_after(timeout: timedelta | None, engine: Any, progress: Progress) -
 
 
 @contextmanager
-def _naming_missing_objects(stores: Stores) -> Iterator[list[Scan]]:
-    """Replace DuckDB's HTTP 404 with an error that names the units. The caller lists its scans in the yielded list."""
+def _naming_bad_objects(stores: Stores) -> Iterator[list[Scan]]:
+    """Name the missing or damaged object behind an error of DuckDB. The caller lists its scans in the yielded list."""
     scans: list[Scan] = []
     try:
         yield scans
@@ -174,6 +176,10 @@ def _naming_missing_objects(stores: Stores) -> Iterator[list[Scan]]:
         for scan in scans if "404" in exc.cause else ():
             records = stores.ledger.units(scan.dataset.name, fingerprints=False)
             readable.require_present(stores, [r for r in records if scan.overlaps(r.unit.begin, r.unit.end)])
+        explain_failure(stores, scans, exc)
+        raise
+    except errors.PermanentError as exc:
+        explain_failure(stores, scans, exc)
         raise
 
 

@@ -7,11 +7,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from tiering import errors
+from tiering.lifecycle.damage import describe_damage
 from tiering.model import Form
+from tiering.query.damage import find_damaged
 from tiering.query.defaults import lake_defaults
 from tiering.query.engine import Defaults, Scan
 from tiering.query.stores import duck
 from tiering.stores.lake.compact import CompactedFile, list_compacted
+from tiering.stores.ledger.object_checks import LiveObject, list_damaged
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 
@@ -24,25 +27,32 @@ def open_files(engine: Any, stores: Stores, scan: Scan, cold: Sequence[UnitRecor
     if not files:
         return files, Defaults()
     duck.connect_to_files(engine, stores.objects, files)
+    with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
+        suspects = list_damaged(connection)
+        compacted = list_compacted(connection, scan.dataset.name) if len(files) > 1 else []
     defaults = lake_defaults(engine, stores, scan, files) if scan.dataset.form is Form.TABLE else Defaults()
+    # A location contains its content's hash, so this holds whatever has moved since `cold` was listed.
+    wanted = set(files)
+    usable = [file for file in compacted if wanted.issuperset(file.parts) and file.location not in suspects]
     # A compacted file has the defaults and column names of the day it was written, which may since have changed.
-    if len(files) > 1 and not defaults.typed and not defaults.renamed:
-        with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
-            compacted = list_compacted(connection, scan.dataset.name)
-        # A location contains its content's hash, so this holds whatever has moved since `cold` was listed.
-        wanted = set(files)
-        usable = [file for file in compacted if wanted.issuperset(file.parts)]
-        duck.connect_to_files(engine, stores.objects, [file.location for file in usable])
-        if usable and _are_readable(engine, usable):
-            replaced = {part for file in usable for part in file.parts}
-            files = [*(file.location for file in usable), *(file for file in files if file not in replaced)]
+    if defaults.typed or defaults.renamed or not (usable and _are_readable(engine, stores, usable)):
+        usable = []
+    replaced = {part for file in usable for part in file.parts}
+    own = [LiveObject.of_unit(record) for record in cold if record.location not in replaced]
+    if damaged := find_damaged(engine, stores, own, suspects):
+        raise describe_damage("read", damaged)
+    files = [*(file.location for file in usable), *(live.location for live in own)]
     duck.allow(engine, files)
     return files, defaults
 
 
-def _are_readable(engine: Any, files: Sequence[CompactedFile]) -> bool:
-    """Read the files' footers, which DuckDB keeps. Only the parts are authoritative, so a missing file is no error."""
+def _are_readable(engine: Any, stores: Stores, files: Sequence[CompactedFile]) -> bool:
+    """Read the files' footers, which DuckDB keeps. Only the parts are authoritative, so a bad file is no error."""
+    duck.connect_to_files(engine, stores.objects, [file.location for file in files])
+    objects = [LiveObject(file.dataset, None, file.location, file.size_bytes, file.sha256) for file in files]
     try:
+        if find_damaged(engine, stores, objects, ()):
+            return False
         with duck.mapped("read", files[0].dataset):
             statement = "SELECT sum(num_rows) FROM parquet_file_metadata($1)"
             (count,) = engine.execute(statement, [[file.location for file in files]]).fetchone()

@@ -23,8 +23,9 @@ GRANT SELECT ON tiering.dataset_definition TO PUBLIC;
 
 -- The last time that each lake object was compared with its size and hash in tiering.unit or tiering.joined.
 CREATE TABLE IF NOT EXISTS tiering.object_check (
-    location   text        PRIMARY KEY,
-    checked_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    problem    text        NOT NULL                       -- empty if it was intact
+    location    text        PRIMARY KEY,
+    checked_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
+    repaired_at timestamptz,
+    problem     text        NOT NULL                      -- a code of `tiering fsck`; empty if it was intact
 );
 CREATE INDEX IF NOT EXISTS object_check_damaged ON tiering.object_check (location) WHERE problem <> '';

@@ -21,7 +21,7 @@ from tiering.backup.lake.take import LAKE, Version, inventory
 from tiering.backup.vault.encrypted import Vault
 from tiering.model.backup import StoreName
 from tiering.stores.lake.compact import lock_publisher
-from tiering.stores.ledger.object_checks import LiveObject, is_live, put_check
+from tiering.stores.ledger.object_checks import LiveObject, is_live, put_repair
 from tiering.stores.ledger.units import audit
 from tiering.stores.limits import fetch_into
 from tiering.stores.objects.client import TIMEOUT_SECONDS
@@ -139,7 +139,7 @@ class ObjectRepair:
             if not is_live(connection, live.location):
                 return False
             stores.objects.put_intact(stores.key(live.location), file, live.size_bytes, live.sha256, attributes)
-            put_check(connection, live.location, "")
+            put_repair(connection, live.location)
             details = {"location": live.location, "from": place}
             audit(
                 connection, self.actor, "repair-object", live.dataset, live.unit.begin if live.unit else None, details

@@ -264,12 +264,14 @@ def check_tables(vault: Vault, backup: Backup) -> int:
     table, versions = inventory(vault, backup)
     names = backup.facts["buckets"]
     assert isinstance(names, dict)
-    latest = [version for version in versions if version.bucket == LAKE and version.is_latest]
+    latest = [version for version in versions if version.bucket == LAKE and version.is_current]
     held = {f"s3://{names.get(LAKE, LAKE)}/{version.key}": version for version in latest}
 
     def read(location: str) -> bytes:
         if location not in held or held[location].problem:
-            raise NotFound("prove", location, "the inventory has no copy of it")
+            why = held[location].problem if location in held else "it was not in the lake bucket"
+            hint = "Run `tiering fsck --deep`, repair the lake as it says, and take another backup."
+            raise NotFound("prove", location, f"the inventory has no copy of it: {why}", hint)
         return bytes_of(vault, table, held[location])
 
     pointed = backup.facts["pointers"]

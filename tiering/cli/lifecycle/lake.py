@@ -59,6 +59,8 @@ def register(
     from tiering.stores.lake.registered import register_tables
 
     with opened() as stores:
+        for name in stores.lake.datasets():
+            stores.lake.forbid_purge(name)
         locations = {name: stores.lake.metadata_location(name) for name in stores.lake.datasets()}
         done = register_tables(catalog, namespace, locations)
     rows = [{"table": name, "result": result} for name, result in done.items()]

@@ -13,9 +13,10 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from tiering.erasure.plan import Person
-from tiering.errors import SchemaMismatch
+from tiering.errors import CorruptCopy, SchemaMismatch
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.table_time import on_clock
+from tiering.stores.arrow.pages import open_parquet
 from tiering.stores.arrow.times import times_of
 
 _KINDS: tuple[tuple[Callable[[Any], bool], Kind], ...] = (
@@ -81,13 +82,21 @@ def subjects(file: IO[bytes], dataset: Dataset) -> Iterator[tuple[str, datetime 
 
 
 def _read(file: IO[bytes], dataset: Dataset, name: str | None = None) -> Iterator[pa.RecordBatch]:
-    """Read the subject and time columns. With a name, skip the row groups whose statistics rule it out."""
-    with pq.ParquetFile(file, pre_buffer=False) as parquet:
-        names = parquet.schema_arrow.names
-        columns = [column for column in (dataset.subject, dataset.time_column, EXACT_COLUMN) if column in names]
-        for group in range(parquet.metadata.num_row_groups if dataset.subject in names else 0):
-            if name is None or _may_hold(parquet.metadata.row_group(group).column(names.index(dataset.subject)), name):
-                yield from parquet.read_row_group(group, columns=columns, use_threads=False).to_batches()
+    """Read the subject and time columns. With a name, skip the row groups whose statistics rule it out.
+
+    Raises:
+        CorruptCopy: the file cannot be decoded, or a page does not match its checksum.
+    """
+    try:
+        with open_parquet(file) as parquet:
+            names = parquet.schema_arrow.names
+            columns = [column for column in (dataset.subject, dataset.time_column, EXACT_COLUMN) if column in names]
+            for group in range(parquet.metadata.num_row_groups if dataset.subject in names else 0):
+                chunk = parquet.metadata.row_group(group).column(names.index(dataset.subject))
+                if name is None or _may_hold(chunk, name):
+                    yield from parquet.read_row_group(group, columns=columns, use_threads=False).to_batches()
+    except (pa.ArrowException, OSError) as exc:
+        raise CorruptCopy("search", "a lake file", str(exc)) from exc
 
 
 def _times(batch: pa.RecordBatch, dataset: Dataset) -> pa.Array:

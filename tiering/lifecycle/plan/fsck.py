@@ -44,17 +44,19 @@ class Code(StrEnum):
 NOTES = frozenset({Code.ORPHAN_OBJECT, Code.LEFT_IN_STAGE, Code.RESTORED_CHAIN, Code.UNKNOWN_TRASH})
 """Findings that are not inconsistencies: a crash or a reconciled restore leaves these behind."""
 
+_SCRUB = "Run `tiering scrub --object` with its location, which restores it from a version, a mirror or the vault."
+
 REMEDIES: dict[Code, str] = {
     Code.MISSING_TABLE: "Restore the table from a backup under this name, then run `tiering fsck` again.",
     Code.UNKNOWN_PARTITION: "Detach it if it was attached manually; its rows are visible but will never move.",
     Code.TWO_COPIES: "Run `tiering run hot-to-warm` again; it retires the hot copy.",
     Code.OVERLAP: "Run `tiering reconcile`, then `tiering run merge`. Until then, rows may be counted twice.",
     Code.MISSING_OBJECT: (
-        "Restore the object from the backup bucket or a bucket version, "
-        "or run `tiering reconcile` to return the unit to its superseded copy."
+        "Run `tiering reconcile`: it restores the object from a version, a mirror or the vault, "
+        "or returns the unit to its superseded copy."
     ),
-    Code.WRONG_SIZE: "Restore the object from a bucket version; its key contains the expected hash.",
-    Code.WRONG_HASH: "Restore the object from a bucket version; its key contains the expected hash.",
+    Code.WRONG_SIZE: _SCRUB,
+    Code.WRONG_HASH: _SCRUB,
     Code.WRONG_ROWS: (
         "After a restore, run `tiering reconcile`. Otherwise find out who changed the copy; "
         "within the undo window, `tiering undo` brings back its source."

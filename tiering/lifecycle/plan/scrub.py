@@ -10,7 +10,7 @@ ARCHIVE_CLASSES = (StorageClass.GLACIER_IR, StorageClass.DEEP_ARCHIVE)
 """Reading these costs a retrieval fee or takes hours, so only their presence and size are checked."""
 
 
-def count_within_budget(sizes: Sequence[int], budget_bytes: int) -> int:
+def count_within_budget(sizes: Sequence[int], budget_bytes: float) -> int:
     """Return how many objects from the front of a queue fit the budget.
 
     The first is always read: an object larger than the budget would otherwise block all those behind it.

@@ -36,6 +36,7 @@ def sweep_lake(run: Run, dataset: Dataset, due: Sequence[TrashRecord]) -> list[S
     if not has_table and not due:
         return []
     if has_table and not run.dry_run:
+        stores.lake.forbid_purge(name)
         stores.lake.expire_snapshots(name, older_than=subtract(run.now, stores.policies.grace))
     # List the objects before reading the references, so that an object published in between is seen as referenced.
     prefixes = (f"lake/{name}/", stores.lake.metadata_prefix(name)) if has_table else ()

@@ -59,6 +59,8 @@ METRICS = (
     Metric("run_failed", "count", "deployment", "1 if a flow run has failed, and no later one has completed."),
     Metric("run_crashed", "count", "deployment", "1 if a flow run has crashed, and no later one has completed."),
     Metric("dataset_quarantines", "count", "dataset", "Quarantined units of a dataset that has any."),
+    Metric("damaged_objects", "count", "dataset", "Lake objects that were missing or damaged at their last check."),
+    Metric("repaired_objects", "count", "dataset", "Lake objects restored from another copy in the last day."),
     Metric("backup_overdue", "count", "store", "1 if there is no backup, or two scheduled ones are missing."),
     Metric("archive_gaps", "count", "store", "Gaps in the WAL or oplog archive, and whether it lags."),
     Metric("gateway_connections", "count", "", "Client connections of the gateway."),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import importlib.util
 import json
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,6 +20,8 @@ import duckdb
 from tiering import errors
 from tiering.stores.objects.s3 import S3Objects
 
+Connection = duckdb.DuckDBPyConnection
+
 FILES = ("httpfs",)
 TABLES = ("httpfs", "avro", "iceberg")  # in this order: iceberg needs avro
 
@@ -26,6 +29,8 @@ OFFLINE: dict[str, str | bool | int | float | list[str]] = {
     "autoinstall_known_extensions": False,
     "autoload_known_extensions": False,
 }
+
+_OF_FILE = re.compile(r"^(?!.*HTTP).*(parquet|corrupt|encoding|codec)", re.IGNORECASE)
 
 _BY_CLASS: tuple[tuple[type[duckdb.Error], type[errors.TieringError]], ...] = (
     (duckdb.HTTPException, errors.StoreUnavailable),
@@ -138,6 +143,12 @@ def allow(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> None:
         )
 
 
+def hash_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> dict[str, str]:
+    """Download lake files, and return the SHA-256 of each."""
+    with mapped("read", "lake files"):
+        return dict(connection.execute("SELECT filename, sha256(content) FROM read_blob($1)", [list(files)]).fetchall())
+
+
 def lock(connection: duckdb.DuckDBPyConnection) -> None:
     """Permanently block access to files, hosts, extensions and settings. Spilling to disk still works.
 
@@ -187,6 +198,16 @@ def mapped(operation: str, subject: str) -> Iterator[None]:
     except duckdb.Error as exc:
         family = next(ours for theirs, ours in _BY_CLASS if isinstance(exc, theirs))
         raise family(operation, subject, " ".join(str(exc).split())) from exc
+
+
+def is_decoding_error(error: BaseException) -> bool:
+    """Return whether a mapped error may come from a damaged file. DuckDB has no class for that, and rarely names it."""
+    while error.__cause__ is not None and not isinstance(error, duckdb.Error):
+        error = error.__cause__
+    if type(error) in (duckdb.Error, duckdb.InternalException):
+        return True
+    may_be_of_file = (duckdb.InvalidInputException, duckdb.NotImplementedException, duckdb.IOException)
+    return type(error) in may_be_of_file and _OF_FILE.search(str(error)) is not None
 
 
 def _extension_path(name: str) -> Path:

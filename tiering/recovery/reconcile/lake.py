@@ -49,6 +49,7 @@ class Objects:
         with stores.warm.transaction("list objects of", name, read_only=True) as connection:
             self._targets = ledger.committed_targets(connection, name)
             self._erased = ledger.erased_objects(connection, name)
+            self._live = {live.location: live for live in list_live_objects(connection, name)}
         self.listed = {stores.location(stat.key): stat for stat in stores.objects.list(f"lake/{name}/")}
         self.assumed: set[str] = set()
         self._damaged = self._find_damaged()
@@ -213,10 +214,7 @@ class Objects:
     def _find_damaged(self) -> set[str]:
         """Read the objects that are recorded as damaged, and a few of those that were verified longest ago."""
         stores = self._run.stores
-        with stores.warm.transaction("list objects of", self._run.dataset.name, read_only=True) as connection:
-            present = [
-                live for live in list_live_objects(connection, self._run.dataset.name) if live.location in self.listed
-            ]
+        present = [live for live in self._live.values() if live.location in self.listed]
         queue = [
             live
             for live in present
@@ -238,7 +236,7 @@ class Objects:
             record for record in run.units.values() if self.is_missing(record) and not self._is_rewritten(record)
         ]
         repair = ObjectRepair(stores, run.actor, run.dry_run)
-        repair.run([LiveObject.of_unit(record) for record in records])
+        repair.run([self._live.get(record.location, LiveObject.of_unit(record)) for record in records])
         self._is_vault_unreachable = VAULT in repair.unreachable
         for record in records:
             if source := repair.sources.get(record.location):

@@ -29,8 +29,9 @@ _TRUE, _FALSE, _BYTE, _INTEGERS, _DOUBLE, _BINARY, _STRUCT = 1, 2, 3, (4, 5, 6),
 
 
 def open_parquet(source: Any, **options: Any) -> pq.ParquetFile:
-    """Open a file or path, limiting the number of entries that its footer may declare."""
-    return pq.ParquetFile(source, pre_buffer=False, thrift_container_size_limit=CONTAINER_SIZE_MAX, **options)
+    """Open a file or path, limiting the number of entries that its footer may declare. Page checksums are verified."""
+    checks = {"thrift_container_size_limit": CONTAINER_SIZE_MAX, "page_checksum_verification": True}
+    return pq.ParquetFile(source, pre_buffer=False, **checks, **options)
 
 
 def check_pages(file: Any, metadata: pq.FileMetaData, subject: str) -> None:

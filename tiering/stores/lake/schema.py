@@ -34,6 +34,9 @@ from tiering.stores.arrow.types import EXACT_FIELD_ID
 _PARTITION_FIELD_ID = 2000
 """Not the usual 1000, which `_exact` uses: before Iceberg 1.6, Spark puts both in one schema."""
 
+NO_PURGE = {"gc.enabled": "false"}
+"""Makes Iceberg's engines refuse to purge a table, expire its snapshots or remove its orphans. Only the sweep may."""
+
 _TYPES: dict[Kind, IcebergType] = {
     Kind.BOOL: BooleanType(),
     Kind.INT2: IntegerType(),
@@ -119,6 +122,7 @@ def table_properties(schema: Schema) -> dict[str, str]:
     """
     floats = [field.name for field in schema.fields if isinstance(field.field_type, FloatType | DoubleType)]
     return {
+        **NO_PURGE,
         # After a rollback, the metadata that the pointer still refers to must exist.
         "write.metadata.delete-after-commit.enabled": "false",
         "write.metadata.previous-versions-max": "20",

@@ -55,7 +55,14 @@ from tiering.stores.lake.catalog import (
     open_catalog,
 )
 from tiering.stores.lake.file import LakeFile
-from tiering.stores.lake.schema import evolve_schema, lake_schema, next_partition_spec, partition_spec, table_properties
+from tiering.stores.lake.schema import (
+    NO_PURGE,
+    evolve_schema,
+    lake_schema,
+    next_partition_spec,
+    partition_spec,
+    table_properties,
+)
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres import connection as postgres
 from tiering.stores.postgres.connection import Postgres
@@ -160,6 +167,14 @@ class IcebergLake:
             except CommitConflict:
                 continue  # most likely another run just made the same change
         return self._evolve(dataset, columns)
+
+    def forbid_purge(self, dataset: str) -> None:
+        """Give `NO_PURGE` to a table that an earlier release has created."""
+        table = self._table(dataset)
+        if not NO_PURGE.items() <= table.properties.items():
+            with _mapped("protect lake table", dataset):
+                staged = self._catalog.commit_table(table, (), (SetPropertiesUpdate(updates=NO_PURGE),))
+            self.publish(StagedCommit(dataset, table.metadata_location, staged.metadata_location))
 
     def field_ids(self, dataset: str) -> dict[str, int]:
         """Return the field id of every column that the table has ever had, by its latest name."""

@@ -6,7 +6,7 @@ Functions join the caller's transaction.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from psycopg2.extensions import connection as Connection
 
@@ -27,7 +27,7 @@ class LiveObject:
     Attributes:
         unit: None for a compacted file.
         recorded_at: a time since which the ledger has named it; None if unknown.
-        problem: what its last check found; empty if it was intact or has not been checked.
+        problem: the code of its last check's finding; empty if it was intact or has not been checked.
     """
 
     dataset: str
@@ -72,10 +72,29 @@ def list_damaged(connection: Connection) -> dict[str, str]:
 
     The result is empty for a ledger that has not been migrated, and for a reader's role that lacks the privilege.
     """
-    if not fetch_value(connection, "SELECT has_table_privilege(to_regclass('tiering.object_check'), 'SELECT')"):
+    if not _is_readable(connection):
         return {}
     statement = f"SELECT location, dataset FROM tiering.object_check JOIN {_LIVE} USING (location) WHERE problem <> ''"
     return dict(fetch(connection, statement))
+
+
+def list_repaired(connection: Connection, within: timedelta) -> dict[str, str]:
+    """Like `list_damaged`, for the objects that were repaired recently, by the server's clock."""
+    if not _is_readable(connection):
+        return {}
+    statement = f"""SELECT location, dataset FROM tiering.object_check JOIN {_LIVE} USING (location)
+                    WHERE repaired_at > clock_timestamp() - %s"""
+    return dict(fetch(connection, statement, (within,)))
+
+
+def _is_readable(connection: Connection) -> bool:
+    return bool(fetch_value(connection, "SELECT has_table_privilege(to_regclass('tiering.object_check'), 'SELECT')"))
+
+
+def put_repair(connection: Connection, location: str) -> None:
+    """Record that an object has just been written again from an intact copy."""
+    put_check(connection, location, "")
+    execute(connection, "UPDATE tiering.object_check SET repaired_at = checked_at WHERE location = %s", (location,))
 
 
 def put_check(connection: Connection, location: str, problem: str) -> None:

@@ -105,8 +105,8 @@ def homes(
     """
     rows = fetch(
         connection,
-        """SELECT begin_at, end_at, generation, tier, location, is_compressed, row_count, size_bytes, NULL, '',
-                  storage_class, changed_at
+        """SELECT begin_at, end_at, generation, tier, location, is_compressed, row_count, size_bytes, NULL,
+                  coalesce(sha256, ''), storage_class, changed_at
            FROM tiering.unit WHERE dataset = %s AND begin_at >= coalesce(%s, '-infinity'::timestamptz)
              AND begin_at < coalesce(%s, 'infinity'::timestamptz) ORDER BY begin_at""",
         (dataset, *within),

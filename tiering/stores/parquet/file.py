@@ -185,6 +185,7 @@ def _options(columns: Sequence[Column], sort: Sequence[str]) -> dict[str, Any]:
         "column_encoding": encodings,
         "write_statistics": [c.name for c in columns if c.kind not in _FLOATS] + [EXACT_COLUMN],
         "write_page_index": True,
+        "write_page_checksum": True,
         "store_schema": False,
         "store_decimal_as_integer": True,
         "sorting_columns": [pq.SortingColumn(names.index(name), nulls_first=True) for name in sort],

@@ -43,5 +43,5 @@ def find_values(file: IO[bytes], column: str, groups: Sequence[int], wanted: pa.
         with open_parquet(file) as parquet:
             columns = (parquet.read_row_group(group, [column]).column(0) for group in groups)
             return [value for values in columns for value in values.filter(pc.is_in(values, wanted)).to_pylist()]
-    except pa.ArrowException as exc:
+    except (pa.ArrowException, OSError) as exc:
         raise CorruptCopy("search", "a lake file", str(exc)) from exc

@@ -1,0 +1,27 @@
+"""The flow that finds and repairs missing and damaged lake objects."""
+
+from __future__ import annotations
+
+from prefect import flow
+
+from flows.runs import completed, failed, inherits_parameters, name_run, owner
+from tasks.outcomes import result_of
+from tasks.scrub import scrub_lake, show_scrubbed
+from tiering.model.scrub import BUDGET_GIB, ScrubReport
+
+
+@inherits_parameters
+@flow(name="scrub", flow_run_name=name_run)
+def scrub(dataset: str | None = None, budget_gib: float = BUDGET_GIB, dry_run: bool = False) -> ScrubReport:
+    """Check that every lake object exists, read those that were verified longest ago, and repair damage.
+
+    The run ends as Failed if damage remains; its artifact lists the objects.
+
+    Args:
+        dataset: only this dataset. Default: all.
+        budget_gib: read at most this many GiB.
+        dry_run: list the damage, and record and repair nothing.
+    """
+    report = result_of(scrub_lake(owner(), dataset, budget_gib, dry_run, return_state=True))
+    show_scrubbed(report)
+    return failed(report, report.summary) if report.unrepaired else completed(report, report.summary)

@@ -1,0 +1,38 @@
+"""The Prefect task that scrubs the lake, and its artifact."""
+
+from __future__ import annotations
+
+from prefect import task
+
+from tasks.artifacts import artifact_key, publish_table
+from tasks.options import EFFECT
+from tasks.outcomes import failed_if
+from tasks.stores import opened
+from tiering.model.scrub import ScrubReport
+
+
+@task(name="scrub lake", **EFFECT)
+def scrub_lake(owner: str, dataset: str | None, budget_gib: float, dry_run: bool) -> ScrubReport:
+    """Check the lake's objects and repair them. The task fails if damage remains."""
+    from tiering.lifecycle.api import dataset_named
+    from tiering.recovery.scrub import scrub
+
+    with opened() as stores:
+        name = dataset_named(stores, dataset).name if dataset else None
+        report = scrub(stores, owner, dataset=name, budget_gib=budget_gib, dry_run=dry_run)
+    return failed_if(report.summary if report.unrepaired else "", report)
+
+
+def show_scrubbed(report: ScrubReport) -> None:
+    """Publish the missing and damaged objects, if there are any."""
+    rows = [
+        {
+            "subject": damaged.subject,
+            "finding": damaged.finding,
+            "intact copy": damaged.repaired_from,
+            "remedy": damaged.remedy,
+        }
+        for damaged in report.damaged
+    ]
+    if rows:
+        publish_table(rows, artifact_key("scrub"), f"Result: {report.summary}.")

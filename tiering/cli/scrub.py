@@ -1,0 +1,52 @@
+"""The command `scrub`."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Annotated
+
+import typer
+
+from tiering.cli import output as out
+from tiering.cli.common import Json, OneDataset, actor
+from tiering.context import opened
+from tiering.model.scrub import BUDGET_GIB
+
+
+def scrub(
+    dataset: OneDataset = None,
+    location: Annotated[
+        str | None, typer.Option("--object", metavar="<url>", help="Only this object, given as s3://bucket/key.")
+    ] = None,
+    budget_gib: Annotated[float, typer.Option(help="Read at most this many GiB; `inf` reads all.")] = BUDGET_GIB,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only report; record and repair nothing.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Find missing and damaged lake objects, and repair them.
+
+    Checks that every object exists, and reads those that were verified longest ago. Repairs from an older version, a
+    mirror or the vault. Exits with 3 if damage remains. See docs/runbooks/damaged-object.md.
+
+    Examples:
+        tiering scrub
+        tiering scrub --dataset market_bars --budget-gib inf
+    """
+    from tiering.lifecycle.api import dataset_named
+    from tiering.recovery import scrub as ops
+
+    with opened() as stores, out.progress("scrubbing") as advance:
+        report = ops.scrub(
+            stores,
+            actor(),
+            dataset=dataset and dataset_named(stores, dataset).name,
+            location=location,
+            budget_gib=budget_gib,
+            dry_run=dry_run,
+            progress=lambda subject, _, total: advance(1, subject, total),
+        )
+    rows = [(damaged.subject, damaged.finding, damaged.repaired_from, damaged.remedy) for damaged in report.damaged]
+    columns = ["subject", "finding", "intact copy in" if dry_run else "repaired from", "remedy"]
+    out.emit(asdict(report), as_json, *([out.Table("damage", columns, rows)] if rows else []))
+    out.note(report.summary)
+    if report.unrepaired:
+        raise typer.Exit(out.DIFFERENCES)

@@ -1,0 +1,61 @@
+"""The result of a scrub of the lake."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tiering.model.text import format_bytes, plural
+
+BUDGET_GIB = 10
+"""How much one scrub reads by default."""
+
+
+@dataclass(frozen=True, slots=True)
+class DamagedObject:
+    """A lake object that was missing or damaged.
+
+    Attributes:
+        code: as in `tiering fsck`.
+        repaired_from: where its intact copy came from, or would in a dry run; empty if there is none.
+        remedy: what the operator should do; empty if it has a repair.
+    """
+
+    subject: str
+    location: str
+    code: str
+    finding: str
+    repaired_from: str
+    remedy: str
+
+
+@dataclass(frozen=True, slots=True)
+class ScrubReport:
+    """What a scrub checked and found.
+
+    Attributes:
+        object_count: the objects whose presence and size were checked.
+        read_count, read_bytes: those that were also read whole.
+        archived_count: those that were not read because of their storage class.
+    """
+
+    dry_run: bool
+    object_count: int
+    read_count: int
+    read_bytes: int
+    archived_count: int
+    damaged: tuple[DamagedObject, ...]
+
+    @property
+    def unrepaired(self) -> tuple[DamagedObject, ...]:
+        """The objects that are still missing or damaged."""
+        return tuple(damaged for damaged in self.damaged if self.dry_run or not damaged.repaired_from)
+
+    @property
+    def summary(self) -> str:
+        """The result in one line."""
+        read = f"read {self.read_count:,} of {plural(self.object_count, 'object')} ({format_bytes(self.read_bytes)})"
+        if not self.damaged:
+            return f"{read}, no damage"
+        return (
+            f"{read}, {len(self.damaged):,} missing or damaged, {len(self.damaged) - len(self.unrepaired):,} repaired"
+        )

@@ -1,0 +1,47 @@
+"""Keep damaged lake objects out of answers.
+
+DuckDB does not verify Parquet's page checksums, and a flipped bit can give a wrong value instead of an error. A scan
+therefore hashes its objects if they are few and small, and otherwise those that are recorded as damaged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from tiering import errors
+from tiering.lifecycle.damage import check_object, describe_damage
+from tiering.lifecycle.plan.fsck import Code
+from tiering.query.engine import Scan
+from tiering.query.stores import duck
+from tiering.stores.ledger.object_checks import LiveObject, list_live_objects
+from tiering.stores.opening import Stores
+
+HASHED_OBJECTS_MAX, HASHED_BYTES_MAX = 32, 4 << 20
+
+
+def find_damaged(
+    engine: duck.Connection, stores: Stores, objects: Sequence[LiveObject], suspects: Collection[str]
+) -> LiveObject | None:
+    """Return an object that does not have its recorded hash. A missing one is left for the scan to report."""
+    if len(objects) <= HASHED_OBJECTS_MAX and sum(live.size_bytes for live in objects) <= HASHED_BYTES_MAX:
+        hashes = duck.hash_files(engine, [live.location for live in objects]) if objects else {}
+        return next(
+            (live for live in objects if live.sha256 and hashes.get(live.location, live.sha256) != live.sha256), None
+        )
+    return next((live for live in objects if live.location in suspects and _is_damaged(stores, live)), None)
+
+
+def explain_failure(stores: Stores, scans: Sequence[Scan], error: errors.TieringError) -> None:
+    """Raise CorruptCopy if DuckDB could not decode a file, and an object that the scans may have read is damaged."""
+    for scan in scans if duck.is_decoding_error(error) else ():
+        with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
+            objects = list_live_objects(connection, scan.dataset.name)
+        in_range = [live for live in objects if live.unit is None or scan.overlaps(live.unit.begin, live.unit.end)]
+        for live in [live for live in in_range if live.location in error.cause] or in_range:
+            if _is_damaged(stores, live):
+                raise describe_damage("read", live) from error
+
+
+def _is_damaged(stores: Stores, live: LiveObject) -> bool:
+    finding = check_object(stores, live, is_recorded=False)
+    return finding is not None and finding.code is not Code.MISSING_OBJECT

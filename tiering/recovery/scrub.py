@@ -1,0 +1,115 @@
+"""The scrub: the check of lake objects that `fsck` makes, within a budget, with a record and a repair.
+
+Every run compares all live objects with the bucket's listing, and reads those that were verified longest ago.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+from tiering import errors
+from tiering.backup.lake.repair import ObjectRepair
+from tiering.lifecycle import marks
+from tiering.lifecycle.damage import check_object, compare_listing, record_check
+from tiering.lifecycle.plan.fsck import Finding
+from tiering.lifecycle.plan.marks import LAKE
+from tiering.lifecycle.plan.scrub import ARCHIVE_CLASSES, count_within_budget
+from tiering.lifecycle.plan.storage_class import known_class
+from tiering.model.scrub import BUDGET_GIB, DamagedObject, ScrubReport
+from tiering.stores.ledger.object_checks import LiveObject, list_live_objects, prune_checks
+from tiering.stores.opening import Stores
+
+PARALLEL_READS = 4
+NO_COPY = "Run `tiering reconcile`: it rebuilds the object's rows from other copies, or reports them as lost."
+
+Progress = Callable[[str, int, int], None]
+"""Called with (dataset, done, total)."""
+
+
+def scrub(
+    stores: Stores,
+    actor: str,
+    *,
+    dataset: str | None = None,
+    location: str | None = None,
+    budget_gib: float = BUDGET_GIB,
+    dry_run: bool = False,
+    progress: Progress = lambda *_: None,
+) -> ScrubReport:
+    """Check the objects of the lake, of one dataset or at one location, and repair them where an intact copy exists.
+
+    An interrupted scrub keeps its progress. A dry run neither records nor repairs.
+
+    Raises:
+        BadArgument: the budget is not positive, or no cold unit or compacted file has this location.
+        NotReconciled: the stores diverge after a restore or failover, so a missing object need not be damage.
+    """
+    if not budget_gib > 0:
+        raise errors.BadArgument("scrub", "the lake", f"a budget of {budget_gib} GiB is not positive")
+    if dry_run:
+        marks.warn_if_diverged(stores)
+    else:
+        marks.require_reconciled(stores, "scrub", needs=[LAKE])
+    objects = [live for live in _live_objects(stores, dataset) if location in (None, live.location)]
+    if location and not objects:
+        raise errors.BadArgument("scrub", location, "no cold unit or compacted file has this location")
+    prefixes = [stores.key(location)] if location else sorted({f"lake/{live.dataset}/" for live in objects})
+    listed = {stores.location(stat.key): stat for prefix in prefixes for stat in stores.objects.list(prefix)}
+    suspects, queue = [], []
+    for live in objects:
+        if location or live.problem or compare_listing(live, listed.get(live.location)):
+            suspects.append(live)
+        elif known_class(listed[live.location].storage_class) not in ARCHIVE_CLASSES:
+            queue.append(live)
+    archived_count = len(objects) - len(suspects) - len(queue)
+    chosen = suspects + queue[: count_within_budget([live.size_bytes for live in queue], budget_gib * (1 << 30))]
+    damaged = _repair(stores, actor, _check(stores, chosen, progress, dry_run=dry_run), dry_run=dry_run)
+    if not dry_run:
+        with stores.warm.transaction("prune", "the checks of lake objects") as connection:
+            prune_checks(connection)
+    read = [live.size_bytes for live in chosen if not compare_listing(live, listed.get(live.location))]
+    return ScrubReport(dry_run, len(objects), len(read), sum(read), archived_count, damaged)
+
+
+def _live_objects(stores: Stores, dataset: str | None) -> list[LiveObject]:
+    with stores.warm.transaction("list", "lake objects", read_only=True) as connection:
+        return list_live_objects(connection, dataset)
+
+
+def _check(
+    stores: Stores, objects: Sequence[LiveObject], progress: Progress, *, dry_run: bool
+) -> dict[LiveObject, Finding]:
+    """Read the objects, and return the findings for those that no move or erasure has replaced meanwhile."""
+    findings = {}
+    with ThreadPoolExecutor(PARALLEL_READS, "scrub") as readers:
+        try:
+            results = readers.map(partial(check_object, stores, is_recorded=False), objects)
+            for done, (live, finding) in enumerate(zip(objects, results, strict=True), start=1):
+                if not dry_run:
+                    record_check(stores, live, finding)
+                if finding:
+                    findings[live] = finding
+                progress(live.dataset, done, len(objects))
+        finally:
+            readers.shutdown(cancel_futures=True)
+    still_live = {live.location for live in _live_objects(stores, None)} if findings else set()
+    return {live: finding for live, finding in findings.items() if live.location in still_live}
+
+
+def _repair(
+    stores: Stores, actor: str, findings: dict[LiveObject, Finding], *, dry_run: bool
+) -> tuple[DamagedObject, ...]:
+    repair = ObjectRepair(stores, actor, dry_run)
+    repair.run(list(findings))
+    remedy = NO_COPY
+    if repair.unreachable:
+        remedy = f"Scrub again when {' and '.join(repair.unreachable)} can be reached."
+    damaged = []
+    for live, finding in findings.items():
+        source = repair.sources.get(live.location, "")
+        damaged.append(
+            DamagedObject(live.subject, live.location, finding.code, finding.text, source, "" if source else remedy)
+        )
+    return tuple(damaged)
