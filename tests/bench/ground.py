@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -97,6 +98,13 @@ class Ground:
         settings = self.place(name)
         for bucket in (settings.lake_bucket, settings.backup_bucket):
             self.stack.s3.client().create_bucket(Bucket=bucket)
+        if template:
+            with suppress(ModuleNotFoundError):  # in a release
+                from tiering.stores.owner.guard import open_ownership
+                from tiering.stores.owner.take_over import take_over
+
+                with open_ownership(settings) as ownership:
+                    take_over(ownership, "bench", needs_every_store=False)
         return settings
 
     def drop(self, name: str) -> None:

@@ -11,6 +11,7 @@ import psycopg2
 import pytest
 from psycopg2.extensions import parse_dsn
 
+from tests.stores.faulty_proxy import FaultyProxy
 from tests.together.archived import ROOT, archived
 from tests.together.installation import Installation
 from tests.together.people import contents
@@ -220,7 +221,8 @@ def test_the_erasures_in_a_shared_vault_do_not_reach_another_installation(produc
 @slow
 def test_a_take_over_fences_the_original_and_can_be_reversed(production):
     successor = production.other_database("successor", is_copy=True)
-    assert {store["is_shared"] for store in successor.ok("take-over", "--json").json["stores"]} == {True}
+    stores = successor.ok("take-over", "--json").json["stores"]
+    assert [store["name"] for store in stores if not store["is_shared"]] == ["files bucket"]  # no dataset uses it
 
     successor.take_over()
 
@@ -379,6 +381,37 @@ def test_an_embedded_lake_is_named_as_the_only_copy_and_a_wrong_folder_as_such(e
         words = ["make", "-f", ROOT / "Makefile", "clean", f"PY={sys.executable}"]
         cleaned = subprocess.run(words, capture_output=True, text=True, check=False)
     assert ("438 cold rows" in cleaned.stderr, (empty.directory / ".stack" / "s3").exists()) == (True, True)
+
+
+@slow
+def test_backups_go_on_while_the_database_is_down_but_not_those_of_a_copy(production, stack):
+    staging = production.other_database("staging", is_copy=True)
+    names = [parse_dsn(site.setting("hot_pg_url"))["dbname"] for site in (production, staging)]
+    with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
+        for name in names:
+            cursor.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
+    before = production.shared_state()
+    assert staging.tiering("backup", "mongodb", "--no-prove").code == 1
+    assert production.shared_state() == before
+    production.tiering("backup", "mongodb", "--no-prove")
+    assert [backup["store"] for backup in production.ok("backups", "--json").json["backups"]] == ["mongodb"]
+
+
+@slow
+def test_a_role_without_privileges_at_a_second_address_is_the_owner(empty):
+    url = parse_dsn(empty.setting("hot_pg_url"))
+    role = f"{url['dbname']}_owner"
+    empty.sql(f"CREATE ROLE {role} LOGIN PASSWORD 'secret'; ALTER DATABASE {url['dbname']} OWNER TO {role}")
+    empty.sql("REVOKE EXECUTE ON FUNCTION pg_control_system() FROM PUBLIC")
+    with closing(FaultyProxy(f"http://127.0.0.1:{url['port']}")) as proxy:
+        login = f"postgresql://{role}:secret@localhost:{{}}/{url['dbname']}"
+        direct, proxied = login.format(url["port"]), login.format(proxy.url.rpartition(":")[2])
+        empty.configure(hot_pg_url=direct, warm_pg_url=direct)
+        empty.tier()
+        container = empty.beside("container", hot_pg_url=proxied, warm_pg_url=proxied)
+        container.ok("untier", "page_views")
+    empty.ok("sweep")
+    assert empty.lake_keys("_owner/") == ["_owner/0000000001.json"]
 
 
 @slow

@@ -187,6 +187,7 @@ def look(life: Life) -> dict[str, Any]:
     life.must(f"hold place market_bars/{BAD_DAY} --reason upgrade")
     life.must("backup configuration --kind full --no-prove")
     life.run("fsck", *AT)
+    found["ownership"] = life.run("take-over")
     return found
 
 

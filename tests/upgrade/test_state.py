@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -126,6 +127,12 @@ def test_every_row_is_unchanged(upgrade: Upgrade) -> None:
     for name, rows in before.items():
         found = [row for row in after[name] if '"symbol": "LAST"' not in row]  # written after the old version's read
         assert (len(found), set(rows) - set(found)) == (len(rows), set()), name
+
+
+def test_the_installation_has_an_id_and_owns_every_store(upgrade: Upgrade) -> None:
+    ownership = upgrade.look["ownership"]
+    assert (ownership["reason"], uuid.UUID(ownership["installation_id"]).version) == ("", 4)
+    assert [store["owner"] for store in ownership["stores"]] == [ownership["database"]] * 4
 
 
 def test_fsck_is_clean_before_and_after_new_moves(upgrade: Upgrade) -> None:

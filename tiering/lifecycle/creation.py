@@ -12,6 +12,7 @@ from tiering.model.text import plural
 from tiering.schemas import read_schema
 from tiering.stores.mongo.errors import no_url
 from tiering.stores.opening import Stores
+from tiering.stores.owner.plan import FILES
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, lock_name
 
@@ -34,6 +35,16 @@ def require_sources(stores: Stores, datasets: Sequence[Dataset]) -> None:
         if missing := [one for one in own if not tables.exists(connection, tables.hot_parent(one))]:
             subject = ", ".join(tables.hot_parent(one) for one in missing)
             raise errors.NotFound("install", subject, "no such table", describe_missing(connection, missing))
+
+
+def require_own_stores(stores: Stores) -> None:
+    """Check that the database owns the reachable stores that the policy uses, and claim those without an owner.
+
+    Raises:
+        NotOwner: the database is a copy, or a store belongs to another installation.
+    """
+    has_files = any(dataset.form is Form.FILES for dataset in stores.policies.datasets)
+    stores.ownership.require("install", [name for name in stores.ownership.holders if has_files or name != FILES])
 
 
 def create_hot_tables(stores: Stores) -> None:

@@ -66,7 +66,7 @@ def install_schemas(stores: Stores, *, repair: bool = False) -> None:
         SettingsError: the hot and warm URLs differ but point to the same database.
     """
     _require_two_databases(stores)
-    stores.ownership.require("install", stores.ownership.holders if repair else ())
+    stores.ownership.require("install")
     install_ledger(stores.warm, repair=repair)
     if not stores.ownership.installation_id():
         stores.ownership.require("install")

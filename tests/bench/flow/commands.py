@@ -28,7 +28,8 @@ ALL = f"import tiering.lifecycle.api, tiering.stores.lake.tables; {COMMAND}"
 def run(ground: Ground) -> Iterator[Row]:
     """Install empty datasets and plan them, as the command does and with the unneeded modules imported."""
     url = SecretStr(ground.stack.mongo.url(DATABASE))
-    settings = ground.create(DATABASE).model_copy(update={"hot_mongo_url": url, "warm_mongo_url": url})
+    own = {"hot_mongo_url": url, "warm_mongo_url": url, "files_bucket": "commands-files"}
+    settings = ground.create(DATABASE).model_copy(update=own)
     variables = {f"TIERING_{name.upper()}": value for name, value in as_values(settings).items()}
     variables |= {"TIERING_POLICIES": str(PROJECT / "deployments" / "policies.yaml"), "PYTHONPATH": str(PROJECT)}
     seconds = partial(cpu_seconds, ground.directory, os.environ | variables)

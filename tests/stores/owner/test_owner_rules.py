@@ -45,6 +45,14 @@ def test_a_second_address_stays_known_after_a_restart():
     assert refusal_kind(replace(second, **RESTARTED), own=CLAIM.refreshed(second, {})) is None
 
 
+def test_many_passing_addresses_do_not_displace_the_first():
+    claim = CLAIM
+    for port in range(100):
+        claim = claim.refreshed(replace(OWNER, addresses=(f"tunnel:{port}",)), {})
+    addresses = claim.database.addresses
+    assert (addresses[0], addresses[-1], len(addresses)) == ("db:5432", "tunnel:99", 33)
+
+
 def test_a_newer_claim_fences_unless_this_running_server_made_it():
     assert refusal_kind(stored=replace(CLAIM, epoch=3, token="new")) is None
     twin = replace(OWNER, **RESTARTED)

@@ -52,11 +52,12 @@ def install(
         moving = [dataset for dataset in stores.policies.datasets if dataset.state == "moves"]
         datasets = select_datasets(stores.policies, data_class=data_class) if data_class else moving
         creation.require_sources(stores, datasets)
+        creation.require_own_stores(stores)
         ops.install_tables(stores)
         creation.create_buckets(stores, enables_lock=enables_lock)
         if backed_up_stores(settings := load_settings()):
             location.create_bucket(settings)
-        stores.ownership.require("install", stores.ownership.holders)  # claims the new buckets
+        creation.require_own_stores(stores)  # claims the new buckets
         holds.reapply(stores, actor())
         erased.synchronize(stores)
         rows = []

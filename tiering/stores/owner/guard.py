@@ -19,8 +19,6 @@ from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
 
-from psycopg2.extensions import parse_dsn
-
 from tiering import errors
 from tiering.settings import RecoverySettings, Settings, load_settings
 from tiering.stores.mongo.opening import open_documents
@@ -59,14 +57,14 @@ class Ownership:
     """The claims of an installation's ledger and stores. Thread-safe; creating one makes no network call."""
 
     def __init__(self, warm: Postgres, hot: Postgres, holders: Mapping[str, ClaimHolder]) -> None:
-        self.warm, self._hot, self.holders = warm, hot, holders
+        self.warm, self.hot, self.holders = warm, hot, holders
         self.accepts_new_lake = False
         """An empty lake in a new place is about to be restored, so it is no sign of a wrong folder or setting."""
         self._installation_id = ""
 
     def survey(self, names: Collection[str], needs: Collection[str] = ()) -> OwnerSurvey:
         """Compare the database with the named stores. Read-only. Only a store in `needs` must be reachable."""
-        facts = ledger.read_facts(self.warm, self._hot)
+        facts = ledger.read_facts(self.warm, self.hot)
         is_recovered = facts.claim and facts.database.recovery_id not in ("", facts.claim.database.recovery_id)
         stores = tuple(self._read(self.holders if facts.claim is None or is_recovered else names, needs))
         if facts.claim is None:  # it must not get a new ID if it had one before a restore
@@ -104,15 +102,14 @@ class Ownership:
 
     def installation_id(self) -> str:
         """Return the installation's ID; empty while the ledger has none."""
-        if not self._installation_id and (claim := ledger.read_facts(self.warm, self._hot).claim):
+        if not self._installation_id and (claim := ledger.read_facts(self.warm, self.hot).claim):
             self._installation_id = claim.installation_id
         return self._installation_id
 
     def guard(self, name: str) -> WriteGuard:
         """Return the guard for a store's adapter."""
         is_one_mongo = name == plan.WARM_MONGO and name not in self.holders
-        checked = plan.HOT_MONGO if is_one_mongo else name
-        return WriteGuard(lambda: self.require(f"write to the {name}", [checked], [checked]))
+        return WriteGuard(_StoreCheck(self, plan.HOT_MONGO if is_one_mongo else name))
 
     def replace_claim(self, survey: OwnerSurvey, installation_id: str, actor: str, *, is_ended: bool = False) -> bool:
         """Write a claim of a new epoch, which fences every other database. Return False if another process was first.
@@ -193,39 +190,71 @@ class WriteGuard:
                 self._passed_at = time.monotonic()
 
 
+class _StoreCheck:
+    """Checks that a process may write to one store.
+
+    Heartbeats, backups and mirrors must go on while PostgreSQL is down. So the database is asked only if the store's
+    claim has changed since the last check. If it does not answer, the configured address must be the one in the claim.
+    """
+
+    def __init__(self, ownership: Ownership, name: str) -> None:
+        self._ownership, self._name = ownership, name
+        self._passed_token: str | None = None
+
+    def __call__(self) -> OwnerClaim | None:
+        """Return the claim in force; NotOwner if it is not this database's."""
+        ownership, name = self._ownership, self._name
+        if name not in ownership.holders:  # the write fails by itself
+            return None
+        claim = ownership.holders[name].read(is_needed=True).claim
+        if _token_of(claim) == self._passed_token:
+            return claim
+        try:
+            claim = ownership.require(f"write to the {name}", [name], [name]).claim
+        except errors.NotOwner:
+            raise
+        except errors.TieringError:
+            if claim and not ledger.is_configured(ownership.warm, claim.database):
+                raise
+        else:
+            self._passed_token = _token_of(claim)
+        return claim
+
+
+def _token_of(claim: OwnerClaim | None) -> str:
+    return claim.token if claim else ""
+
+
 @contextmanager
 def open_ownership(settings: Settings) -> Iterator[Ownership]:
     """Open the ownership without the other stores. The ledger may have any version, and is not migrated."""
     with ExitStack() as until_end:
-        warm = until_end.enter_context(closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")))
-        hot = until_end.enter_context(closing(Postgres(settings.hot_pg_url, "hot PostgreSQL")))
-        yield Ownership(warm, hot, open_holders(settings, cache(lambda: open_documents(settings, until_end))))
+        ownership = _create_ownership(settings, until_end)
+        with closing(ownership.warm), closing(ownership.hot):
+            yield ownership
+
+
+def _create_ownership(settings: Settings, until_end: ExitStack) -> Ownership:
+    """MongoDB is rarely needed here, so it is opened for each request, and closed with `until_end`."""
+    warm, hot = Postgres(settings.warm_pg_url, "warm PostgreSQL"), Postgres(settings.hot_pg_url, "hot PostgreSQL")
+    return Ownership(warm, hot, open_holders(settings, lambda: open_documents(settings, until_end)))
 
 
 def standalone_guard(settings: Settings, name: str, mirror: S3Objects | None = None) -> WriteGuard:
-    """Return the guard of a bucket for backups, restores and mirrors, which must go on while PostgreSQL is down.
+    """Return the guard of a bucket that is opened without the other stores. It keeps no connection open.
 
-    It then passes if it has passed before, or the bucket's claim names the configured address, or there is no claim.
     A `mirror` of the bucket must not belong to another installation.
     """
-    has_passed = False
+    until_end = ExitStack()
+    ownership = _create_ownership(settings, until_end)
+    ownership.accepts_new_lake = mirror is None
+    check_store = _StoreCheck(ownership, name)
 
     def check() -> None:
-        nonlocal has_passed
-        with open_ownership(settings) as ownership:
-            ownership.accepts_new_lake = mirror is None
-            try:
-                claim = ownership.require(f"write to the {name}", [name], [name]).claim
-            except errors.NotOwner:
-                has_passed = False
-                raise
-            except errors.TieringError:
-                claim = ownership.holders[name].read(is_needed=True).claim
-                if claim and not has_passed and not _is_configured(settings, claim.database):
-                    raise
+        with until_end, closing(ownership.warm), closing(ownership.hot):
+            claim = check_store()
         if mirror and claim:
             plan.require_mirror(BucketClaims(name, mirror).read(is_needed=True), claim.installation_id)
-        has_passed = True
 
     return WriteGuard(check)
 
@@ -236,21 +265,19 @@ def kit_guard(kit: RecoverySettings) -> WriteGuard:
     It refuses only if there are also full settings for this location, and their database says that it is not the owner.
     """
 
+    @cache
+    def open_guard() -> WriteGuard | None:
+        settings = load_settings()
+        is_same = settings.backup_key and is_same_location(backup_objects(settings), backup_objects(kit))
+        return standalone_guard(settings, plan.VAULT) if is_same else None
+
     def check() -> None:
         try:
-            settings = load_settings()
-            if is_same_location(backup_objects(settings), backup_objects(kit)):
-                with open_ownership(settings) as ownership:
-                    ownership.require(f"write to the {plan.VAULT}", [plan.VAULT])
+            if guard := open_guard():
+                guard(True)
         except errors.NotOwner:
             raise
         except errors.TieringError as exc:
             log.info("owner not checked store=%s cause=%s", plan.VAULT, exc.cause)
 
     return WriteGuard(check)
-
-
-def _is_configured(settings: Settings, database: plan.DatabaseIdentity) -> bool:
-    parameters = parse_dsn(settings.warm_pg_url.get_secret_value())
-    address = ledger.address_of(parameters.get("host", ""), parameters.get("port", ""))
-    return address in database.addresses and parameters.get("dbname", database.name) == database.name

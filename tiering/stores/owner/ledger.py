@@ -8,7 +8,9 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import cycle
 
+import psycopg2
 from psycopg2.extensions import connection as Connection
+from psycopg2.extensions import parse_dsn
 
 from tiering.stores.owner.plan import DatabaseIdentity, LedgerFacts, OwnerClaim
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_value
@@ -88,6 +90,16 @@ def address_of(hosts: str, ports: str) -> str:
         is_local = host in _LOOPBACK or host.startswith(("/", "@"))
         pairs.add(f"{'localhost' if is_local else host}:{port or 5432}")
     return ",".join(sorted(pairs))
+
+
+def is_configured(warm: Postgres, database: DatabaseIdentity) -> bool:
+    """Return whether a URL has a database's name and one of its addresses, without connecting."""
+    try:
+        parameters = parse_dsn(warm.url.get_secret_value())
+    except psycopg2.Error:
+        return False
+    address = address_of(parameters.get("host", ""), parameters.get("port", ""))
+    return address in database.addresses and parameters.get("dbname", database.name) == database.name
 
 
 def is_listening(address: str) -> bool:

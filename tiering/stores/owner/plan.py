@@ -26,7 +26,8 @@ SETTINGS = {
 
 GUIDE = "docs/guides/copies.md"
 _SHOW = "`tiering take-over` shows what that would change"
-_REMEMBERED_MAX = 32
+_ADDRESSES_MAX = 32
+"""Beyond these, only the latest are kept: a tunnel may have a new port each time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +119,9 @@ class OwnerClaim:
     def refreshed(self, database: DatabaseIdentity, locations: Mapping[str, str]) -> OwnerClaim:
         """Return the claim with what its owner looks like now, and with the addresses that were not known yet."""
         known = self.database
-        addresses = tuple(dict.fromkeys((*known.addresses, *database.addresses)))[-_REMEMBERED_MAX:]
+        addresses = tuple(dict.fromkeys((*known.addresses[:_ADDRESSES_MAX], *database.addresses)))
+        if set(database.addresses) <= set(known.addresses):
+            addresses = known.addresses
         identity = replace(database, addresses=addresses, system_id=database.system_id or known.system_id)
         added = [(location, directory) for location, directory in locations.items() if location not in self.locations]
         return replace(self, database=identity, locations={**self.locations, **dict(added)})
