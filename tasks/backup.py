@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -54,13 +55,15 @@ def take(source: str, store: StoreName, kind: BackupKind, now: datetime, if_chan
     from tiering.backup import api
 
     logging.getLogger("tiering").setLevel(logging.INFO)
+    settings, catalogue = api.opened()
+    catalogue = replace(catalogue, awaits_expiry=True)  # or the lease of a dead machine would cost a whole backup
     try:
         if FIRST_BACKUP_TAG in runtime.flow_run.tags:
             first = api.first_to_prove(*api.opened(), store, source, now)
             return first.backup_id if first else skipped("a backup has passed a test restore already", None)
         if not if_changed:
-            return api.take(*api.opened(), store, kind, source, now).backup_id
-        found = api.take_if_changed(*api.opened(), store, source, now)
+            return api.take(settings, catalogue, store, kind, source, now).backup_id
+        found = api.take_if_changed(settings, catalogue, store, source, now)
     except (LeaseHeld, Unsupported) as exc:
         return skipped(_warn(exc), None)
     return found.backup_id if found else skipped("nothing has changed since the newest backup", None)

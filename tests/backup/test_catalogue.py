@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import multiprocessing
+import os
 import random
 import secrets
 import threading
@@ -27,7 +28,7 @@ from tiering.backup.plan.wal import merge_spans
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, decode_position, encode_position
 from tiering.settings import Settings
-from tiering.stores.epochs import past_epoch_names
+from tiering.stores.epochs import Epochs, past_epoch_names
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStore
 
@@ -276,25 +277,42 @@ def _hold_and_die(objects: ObjectStore, ready: object) -> None:
 
 
 @pytest.mark.slow
-def test_lease_of_a_killed_process_expires_soon(catalogue: Catalogue, objects: ObjectStore) -> None:
+def test_lease_of_a_process_that_was_killed_on_this_machine_is_free_at_once(objects: ObjectStore) -> None:
     context = multiprocessing.get_context("spawn")
     ready = context.Event()
     process = context.Process(target=_hold_and_die, args=(objects, ready))
     process.start()
-    assert ready.wait(60)
-    process.kill()
-    process.join()
-    with pytest.raises(errors.LeaseHeld, match="who is killed"):
+    try:
+        assert ready.wait(60)
+        with pytest.raises(errors.LeaseHeld, match="who is killed"):
+            patient(objects).lease(PG, "main", "the next", NOW).__enter__()
+    finally:
+        process.kill()
+        process.join()
+    with patient(objects).lease(PG, "main", "the next", NOW) as lease:
+        lease.check()
+
+
+@pytest.mark.slow
+def test_lease_of_a_dead_machine_is_awaited_until_it_expires(
+    catalogue: Catalogue, objects: ObjectStore, caplog: pytest.LogCaptureFixture
+) -> None:
+    epochs = Epochs(catalogue.vault, "postgresql/main", "")
+    epochs.enter(1, "who is gone", NOW, "token", f"another-boot {os.getpid() + 1} 1")
+    with pytest.raises(errors.LeaseHeld, match="who is gone"):
         patient(objects).lease(PG, "main", "the next", NOW).__enter__()
+    waiting = replace(catalogue, expires_after=timedelta(seconds=5), awaits_expiry=True)
+    epochs.beat(1, "last")
+    with waiting.lease(PG, "main", "the next", NOW - timedelta(days=400)) as lease:
+        lease.check()
+    assert "who is gone has held it" in caplog.text
 
-    def takes() -> bool:
-        try:
-            with catalogue.lease(PG, "main", "the next", NOW - timedelta(days=400)):
-                return True
-        except errors.LeaseHeld:
-            return False
 
-    wait_until(takes)
+@pytest.mark.slow
+def test_waiting_for_a_lease_ends_when_its_holder_renews_it(catalogue: Catalogue, objects: ObjectStore) -> None:
+    waiting = replace(catalogue, expires_after=timedelta(minutes=2), awaits_expiry=True)
+    with catalogue.lease(PG, "main", "who is alive", NOW), pytest.raises(errors.LeaseHeld, match="who is alive"):
+        waiting.lease(PG, "main", "the next", NOW).__enter__()
 
 
 def test_holder_of_an_expired_lease_cannot_publish(catalogue: Catalogue, objects: ObjectStore) -> None:

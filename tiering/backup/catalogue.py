@@ -128,10 +128,12 @@ class Catalogue:
 
     Attributes:
         expires_after: how long a lease lasts after its last renewal.
+        awaits_expiry: before a lease is refused, wait to see whether its holder is alive (`lease.take`).
     """
 
     vault: Vault
     expires_after: timedelta = EXPIRES_AFTER
+    awaits_expiry: bool = False
     _held: dict[tuple[StoreName, str], Lease] = field(default_factory=dict, init=False, repr=False, compare=False)
     _read: dict[str, Backup] = field(default_factory=dict, init=False, repr=False, compare=False)
     _has_warned: threading.Event = field(default_factory=threading.Event, init=False, repr=False, compare=False)
@@ -315,9 +317,10 @@ class Catalogue:
             LeaseHeld: another process holds it.
         """
         key = (store, source)
-        with take(self.vault, f"{store}/{source}", owner, now, self.expires_after) as lease:
+        subject = f"{store}/{source}"
+        with take(self.vault, subject, owner, now, self.expires_after, awaits_expiry=self.awaits_expiry) as lease:
             if key in self._held:
-                raise LeaseHeld("lease", f"{store}/{source}", "this process already holds it", "Wait for its release.")
+                raise LeaseHeld("lease", subject, "this process already holds it", "Wait for its release.")
             self._held[key] = lease
             try:
                 yield lease

@@ -2,25 +2,31 @@
 
 A successor closes the epoch (`stores/epochs.py`) of an expired lease before it takes over, and the holder closes the
 same epoch before it publishes. Only one of them can succeed, whatever their clocks show. This fences off a holder that
-was wrongly presumed dead.
+was wrongly presumed dead. A lease also ends when its holder's process is seen to be gone.
 """
 
 from __future__ import annotations
 
+import logging
 import secrets
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
+from tiering.embedded.processes import has_exited, identify_self
 from tiering.errors import AlreadyExists, KeyMissing, PermanentError, TransientError
 from tiering.stores.activity import ignore_this_thread
 from tiering.stores.epochs import CLOSED, HELD, Epochs, Records
 
+log = logging.getLogger(__name__)
+
 EXPIRES_AFTER = timedelta(minutes=2)
 _RENEWALS_PER_EXPIRY = 4
 _RENEWAL_INTERVAL_MIN = timedelta(milliseconds=100)
+_POLLS_PER_EXPIRY = 60
 _HINT = "Wait for the holder to finish. If it has died, the lease expires within minutes."
 _TAKEN_OVER = "the lease expired, and another process took it over"
 
@@ -69,7 +75,7 @@ class Lease:
         """
         with self._lock:
             if not self._is_open:
-                self.epoch = self.epochs.enter(self.epoch + 1, self.owner, self.since, self.token)
+                self.epoch = self.epochs.enter(self.epoch + 1, self.owner, self.since, self.token, identify_self())
                 self._is_open = True
             if not self.epochs.close(self.epoch, self.token):
                 raise self.epochs.refusal(_TAKEN_OVER)
@@ -106,15 +112,22 @@ class Lease:
 
 
 @contextmanager
-def take(records: Records, subject: str, owner: str, now: datetime, expires_after: timedelta) -> Iterator[Lease]:
+def take(
+    records: Records, subject: str, owner: str, now: datetime, expires_after: timedelta, *, awaits_expiry: bool = False
+) -> Iterator[Lease]:
     """Acquire the lease on `subject`, renew it in a thread, and release it on exit.
+
+    With `awaits_expiry`, a lease that is held is refused only once its holder has renewed it, and so is known to be
+    alive. That wait lasts at most `expires_after`.
 
     Raises:
         LeaseHeld: another process holds it and has renewed it within `expires_after`.
     """
     epochs = Epochs(records, subject, _HINT)
+    if awaits_expiry:
+        _await_renewal_or_expiry(epochs, expires_after)
     lease = Lease(epochs, owner, now, _free_epoch(epochs, expires_after))
-    epochs.enter(lease.epoch, owner, now, lease.token)
+    epochs.enter(lease.epoch, owner, now, lease.token, identify_self())
     stop = threading.Event()
     every = max(expires_after / _RENEWALS_PER_EXPIRY, _RENEWAL_INTERVAL_MIN)
     thread = threading.Thread(target=lease.renew, args=(stop, every), daemon=True)
@@ -127,16 +140,39 @@ def take(records: Records, subject: str, owner: str, now: datetime, expires_afte
         lease.release()
 
 
+def _await_renewal_or_expiry(epochs: Epochs, expires_after: timedelta) -> None:
+    epoch, objects = epochs.newest()
+    if not objects or CLOSED in objects or not (holder := _find_holder(epochs, epoch, expires_after)):
+        return
+    seconds = expires_after.total_seconds()
+    log.warning("lease of %s: %s; waiting up to %.0f s to see whether it is alive", epochs.subject, holder, seconds)
+    for _ in range(_POLLS_PER_EXPIRY + 1):
+        time.sleep(seconds / _POLLS_PER_EXPIRY)
+        state = epochs.state(epoch)
+        if state.objects.keys() - objects.keys() or (state.silent_for() or timedelta()) >= expires_after:
+            return
+
+
 def _free_epoch(epochs: Epochs, expires_after: timedelta) -> int:
     """Return the epoch for the next holder, closing that of an expired lease first."""
     epoch, objects = epochs.newest()
     if objects and CLOSED not in objects:
-        state = epochs.state(epoch)
-        silent_for = state.silent_for()
-        if silent_for is not None and CLOSED not in state.objects and silent_for < expires_after:
-            with suppress(KeyMissing):
-                holder = epochs.read(epoch, HELD)
-                raise epochs.refusal(f"{holder.get('owner')} has held it since {holder.get('since')}")
-            raise epochs.refusal("a process with another backup key holds it")
+        if holder := _find_holder(epochs, epoch, expires_after):
+            raise epochs.refusal(holder)
         epochs.close(epoch, "")
     return epoch + 1
+
+
+def _find_holder(epochs: Epochs, epoch: int, expires_after: timedelta) -> str:
+    """Say who holds an epoch; empty if it is closed or has expired, or if its holder has exited."""
+    state = epochs.state(epoch)
+    silent_for = state.silent_for()
+    if silent_for is None or CLOSED in state.objects or silent_for >= expires_after:
+        return ""
+    try:
+        holder = epochs.read(epoch, HELD)
+    except KeyMissing:
+        return "a process with another backup key holds it"
+    if has_exited(str(holder.get("process", ""))):
+        return ""
+    return f"{holder.get('owner')} has held it since {holder.get('since')}"

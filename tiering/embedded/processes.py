@@ -161,6 +161,28 @@ def is_running(process: Process | None) -> bool:
     return process is not None and read_start(process.pid) == process.started
 
 
+def identify_self() -> str:
+    """Return a token for this process, with which `has_exited` can check on it."""
+    return f"{_pid_space()} {os.getpid()} {read_start(os.getpid())}"
+
+
+def has_exited(token: str) -> bool:
+    """Return whether the process of an `identify_self` is certain to be gone. Only its own machine can know."""
+    space, _, rest = token.partition(" ")
+    pid, _, started = rest.partition(" ")
+    if not space or space != _pid_space() or not pid.isdecimal():
+        return False
+    return not is_running(Process(int(pid), started))
+
+
+def _pid_space() -> str:
+    """Name the processes that this one can inspect by pid: its user's, in this boot and container. Empty if unknown."""
+    with contextlib.suppress(OSError):
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot}/{os.readlink('/proc/self/ns/pid')}/{os.geteuid()}"
+    return ""
+
+
 def wait_ready(name: str, process: Process, log: Path, is_ready: Callable[[], bool]) -> None:
     """Poll until a server is ready.
 

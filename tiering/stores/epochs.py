@@ -104,13 +104,13 @@ class Epochs:
         named = {key.rpartition("/")[2]: at for key, at in written.items()}
         return EpochState({name: at for name, at in named.items() if not name.startswith(_KNOCK)}, written[knock])
 
-    def enter(self, epoch: int, owner: str, since: datetime, token: str) -> int:
-        """Become the holder of an epoch.
+    def enter(self, epoch: int, owner: str, since: datetime, token: str, process: str = "") -> int:
+        """Become the holder of an epoch. `process` lets a successor on the same machine see that the holder has died.
 
         Raises:
             LeaseHeld: another process holds it.
         """
-        record = json.dumps({"owner": owner, "since": since.isoformat(), "token": token}).encode()
+        record = json.dumps({"owner": owner, "since": since.isoformat(), "token": token, "process": process}).encode()
         if not self.put_own(epoch, HELD, record, token):
             raise self.refusal("another process took it at the same time")
         # After a stale listing, this epoch may be one that has since been closed and deleted.
