@@ -6,35 +6,55 @@ import fcntl
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 SUFFIX = ".held"
 """Distinguishes locked directories from those of earlier releases, which took no lock."""
-
-FRESH_SECONDS = 60
-"""A directory is created before it is locked, so one younger than this is never removed."""
 
 
 @contextmanager
 def temporary_directory(prefix: str, parent: Path | None = None) -> Iterator[str]:
     """Create a private directory and remove it on exit. Also remove those with this prefix that dead processes left.
 
-    A lock on the directory shows that its process is alive: the kernel releases it however the process exits. Each use
-    needs its own prefix.
+    Each use needs its own prefix.
     """
-    for left in Path(parent or tempfile.gettempdir()).glob(f"{prefix}*{SUFFIX}"):
-        with suppress(OSError):  # locked, already removed, or another user's
-            if time.time() - left.lstat().st_mtime > FRESH_SECONDS:
-                with _opened(left) as descriptor:
-                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    shutil.rmtree(left)
-    with tempfile.TemporaryDirectory(SUFFIX, prefix, parent) as directory, _opened(Path(directory)) as descriptor:
+    with find_abandoned(prefix, parent) as abandoned:
+        for left in abandoned:
+            shutil.rmtree(left, ignore_errors=True)
+    with locked_directory(prefix, parent) as directory:
+        yield str(directory)
+
+
+@contextmanager
+def locked_directory(prefix: str, parent: Path | None) -> Iterator[Path]:
+    """Create a private directory and remove it on exit.
+
+    A lock on the directory shows that its process is alive: the kernel releases it however the process exits.
+    """
+    created = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
+    with _opened(created) as descriptor:
         with suppress(OSError):  # on a file system without locks, no other process can lock and remove it either
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        yield directory
+        directory = created.rename(f"{created}{SUFFIX}")  # only now can `find_abandoned` see it
+        try:
+            yield directory
+        finally:
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+@contextmanager
+def find_abandoned(prefix: str, parent: Path | None) -> Iterator[list[Path]]:
+    """Yield the directories of `locked_directory` whose processes have died, and hold their locks meanwhile."""
+    with ExitStack() as locks:
+        abandoned = []
+        for left in Path(parent or tempfile.gettempdir()).glob(f"{prefix}*{SUFFIX}"):
+            with suppress(OSError):  # locked, already removed, or another user's
+                fcntl.flock(locks.enter_context(_opened(left)), fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if left.exists():  # its process may have removed it, and so released the lock, since we opened it
+                    abandoned.append(left)
+        yield abandoned
 
 
 @contextmanager

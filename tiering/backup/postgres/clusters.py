@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -17,6 +16,7 @@ from tiering.backup.postgres.wal.scan import Scan
 from tiering.backup.primary import find_primary
 from tiering.backup.stores.postgres.programs import PgTools
 from tiering.errors import SettingsError
+from tiering.stores.temporary import temporary_directory
 
 
 def choose_cluster(
@@ -80,7 +80,7 @@ def scan_of(
     newest = newest_of(catalogue, source, incarnation)
     tools = tools.of_version(int(str(newest.facts["server_version"])), f"postgresql/{source}")
     archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes_of(newest))
-    with tempfile.TemporaryDirectory(prefix=".tiering-log-", dir=near) as private:
+    with temporary_directory(".tiering-log-", near) as private:
         yield Scan(archive, tools, Path(private), newest.incarnation)
 
 

@@ -11,7 +11,6 @@ bucket outage raises an error here and cannot be mistaken for the end of the WAL
 from __future__ import annotations
 
 import shutil
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -34,6 +33,7 @@ from tiering.errors import AlreadyExists, NotFound, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoreName, lsn_number, lsn_text
 from tiering.stores.postgres.restored import allow_in_place_tablespaces, configure_recovery
 from tiering.stores.servers.scratch import ScratchServer
+from tiering.stores.temporary import temporary_directory
 
 
 class Purpose(Enum):
@@ -218,7 +218,7 @@ def _put_base(catalogue: Catalogue, links: tuple[Backup, ...], into: Path, tools
         into.chmod(0o700)
         _unpack(catalogue, links[0], into, progress)
         return
-    with tempfile.TemporaryDirectory(prefix=".tiering-links-", dir=into.parent) as private:
+    with temporary_directory(".tiering-links-", into.parent) as private:
         directories = [Path(private) / link.backup_id for link in links]
         for link, directory in zip(links, directories, strict=True):
             directory.mkdir(mode=0o700)

@@ -28,12 +28,11 @@ from tiering.embedded.processes import (
     is_running,
     run_tool,
     send_signal,
-    spawn,
     stop,
     wait_ended,
 )
 from tiering.embedded.progress import Progress
-from tiering.embedded.scratch.servers import scratch_directory
+from tiering.embedded.scratch.directories import scratch_directory, spawn_scratch
 from tiering.embedded.state import write_private
 from tiering.errors import SettingsError, VerificationError
 from tiering.stores.postgres.restored import ISOLATION
@@ -118,7 +117,8 @@ class LocalScratchPostgres(ScratchPostgres):
         for key, value in settings.items():
             arguments += ["-c", f"{key}={value}"]
         environment = bare_environment(private)
-        return spawn(Command("scratch", arguments, log, environment, directory, unprivileged=True)), log
+        command = Command("scratch", arguments, log, environment, directory, unprivileged=True)
+        return spawn_scratch(private, command), log
 
 
 def _read_prepared_max(programs: Path, directory: Path, log: Path) -> str:

@@ -18,10 +18,10 @@ from redis.exceptions import RedisError
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, Process, bare_environment, spawn, stop, wait_ready
+from tiering.embedded.processes import Command, Process, bare_environment, stop, wait_ready
 from tiering.embedded.progress import Progress
 from tiering.embedded.redis_cluster import MEET_AGAIN_SECONDS, cluster_info, connect_node
-from tiering.embedded.scratch.servers import scratch_directory
+from tiering.embedded.scratch.directories import scratch_directory, spawn_scratch
 from tiering.embedded.state import write_private
 from tiering.model.hash_slots import SLOTS
 from tiering.stores.redis.topology import own_node
@@ -85,7 +85,8 @@ def _start(
     text = CONFIGURATION.format(port=port, directory=home, password=password, appendonly="yes" if appended else "no")
     write_private(home / "redis.conf", text + appended + (CLUSTER_CONFIGURATION.format(bus=bus) if is_cluster else ""))
     log = home / "log"
-    process = spawn(Command(home.name, [find_redis_server(), home / "redis.conf"], log, bare_environment(home)))
+    command = Command(home.name, [find_redis_server(), home / "redis.conf"], log, bare_environment(home))
+    process = spawn_scratch(home.parent, command)
     running.callback(stop, process, signal.SIGTERM, 10.0)
     return running.enter_context(connect_node(port, password, timeout=30)), process, log
 

@@ -2,25 +2,14 @@
 
 from __future__ import annotations
 
-import shutil
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from pydantic import SecretStr
 
+from tiering.embedded.scratch.directories import scratch_directory
 from tiering.embedded.stack import Stack
-
-
-@contextmanager
-def scratch_directory(parent: Path | None, prefix: str) -> Iterator[Path]:
-    """Create a private directory for the block. Unlike TemporaryDirectory, no forked child removes it on exit."""
-    directory = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
-    try:
-        yield directory
-    finally:
-        shutil.rmtree(directory, ignore_errors=True)
 
 
 @contextmanager

@@ -1,0 +1,62 @@
+"""The directories of scratch servers. What a killed process leaves, servers included, is removed by the next one."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from tiering.embedded.errors import StackError
+from tiering.embedded.processes import NOBODY, Command, Process, spawn, stop
+from tiering.embedded.state import State
+from tiering.settings import ENV_FILE, read_variables
+from tiering.stores.temporary import find_abandoned, locked_directory
+
+PREFIXES = ("tpg-", "tiering-scratch-")
+"""PostgreSQL's is short, because the path of its socket is limited to about 100 characters."""
+STOP_SECONDS_MAX = 10.0
+
+
+@contextmanager
+def scratch_directory(parent: Path | None, prefix: str) -> Iterator[Path]:
+    """Create a private directory for the block. `prefix` starts with one of PREFIXES."""
+    assert prefix.startswith(PREFIXES), prefix
+    remove_abandoned(parent)
+    with locked_directory(prefix, parent) as directory:
+        yield directory
+
+
+def spawn_scratch(directory: Path, command: Command) -> Process:
+    """Start a server and record it in a scratch directory, as a `Stack` there would, for `remove_abandoned`."""
+    return spawn(command, partial(State(directory).record_process, command.name))
+
+
+def remove_abandoned(parent: Path | None) -> list[Path]:
+    """Stop the scratch servers of dead processes and remove their directories; return those."""
+    owners = (0, NOBODY) if os.geteuid() == 0 else (os.geteuid(),)
+    with ExitStack() as locks:
+        directories = [path for prefix in PREFIXES for path in locks.enter_context(find_abandoned(prefix, parent))]
+        directories = [directory for directory in directories if directory.lstat().st_uid in owners]
+        for directory in directories:  # all servers first: PostgreSQL's data is in another directory than its record
+            _stop_servers(directory)
+        for directory in directories:
+            shutil.rmtree(directory, ignore_errors=True)
+    return directories
+
+
+def configured_parent(env_file: Path = ENV_FILE) -> Path | None:
+    """Return TIERING_SCRATCH_DIR, even if other settings are missing."""
+    lines, exported = read_variables(env_file)
+    named = (lines | exported).get("TIERING_SCRATCH_DIR")
+    return env_file.parent / named if named else None
+
+
+def _stop_servers(directory: Path) -> None:
+    with suppress(FileNotFoundError, StackError):  # no server was started; or one is stuck in the kernel
+        if (directory / "stack.json").lstat().st_uid == os.geteuid():  # nobody else may choose what we signal
+            for process in State(directory).processes().values():
+                stop(process, signal.SIGINT, STOP_SECONDS_MAX)
