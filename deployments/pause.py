@@ -12,10 +12,10 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from tiering.errors import AccessDenied, StoreUnavailable
+from tiering.errors import AccessDenied, StoreUnavailable, TimedOut
 from tiering.prefect_api import UNFINISHED, Server
 
-POLL_SECONDS = 1.0
+POLL_SECONDS, WAIT_SECONDS_MAX = 1.0, 3600.0
 
 
 @contextmanager
@@ -26,6 +26,9 @@ def paused(
 
     `environment` returns a Prefect client's variables, which the block may change. `check` is called while waiting,
     and may raise to abort.
+
+    Raises:
+        TimedOut: runs are still in progress after WAIT_SECONDS_MAX. The pool is resumed.
     """
     before = environment()
     if not _request(before, "GET", f"/work_pools/{pool}")["is_paused"]:  # a pool that a user has paused stays paused
@@ -33,7 +36,11 @@ def paused(
         _request(before, "PATCH", f"/work_pools/{pool}", {"is_paused": True})
     try:
         reported: list[str] = []
+        deadline = time.monotonic() + WAIT_SECONDS_MAX
         while names := _unfinished_runs(before, pool):
+            if time.monotonic() > deadline:
+                cause = f"still running after {WAIT_SECONDS_MAX / 60:.0f} minutes: {', '.join(names)}"
+                raise TimedOut("drain the work pool", pool, cause, "Try again when they have ended, or cancel them.")
             if names != reported:
                 report(f"waiting for flow runs to finish: {', '.join(names)}")
             reported = names

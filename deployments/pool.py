@@ -10,21 +10,29 @@ import time
 
 from deployments.ownership import choose_pool
 from deployments.restart import log_to_stderr
-from tiering.errors import TieringError
+from tiering.errors import NotFound, TieringError
 from tiering.settings import read_variables, require_prefect_server
 
-POLL_SECONDS = 3.0
+POLL_SECONDS, WAIT_SECONDS_MAX = 3.0, 1800.0
 
 
 def wait_for_pool() -> str:
-    """Return the name of the pool that `deployments.apply` uses, once it exists."""
+    """Return the name of the pool that `deployments.apply` uses, once it exists.
+
+    Raises:
+        NotFound: it does not exist after WAIT_SECONDS_MAX.
+    """
     lines, exported = read_variables()
     named, server, is_first = (lines | exported).get("TIERING_PREFECT_POOL"), require_prefect_server(), True
+    deadline = time.monotonic() + WAIT_SECONDS_MAX
     while True:
         pools = server.read_all("work_pools")
         name = named or choose_pool(pools, server.read_all("deployments"), if_unused=True)
         if any(pool["name"] == name for pool in pools):
             return name
+        if time.monotonic() > deadline:
+            cause = f"it does not exist after {WAIT_SECONDS_MAX / 60:.0f} minutes"
+            raise NotFound("wait for the work pool", name, cause, "Read the log of the installation job.")
         if is_first:
             log_to_stderr(f"waiting for the installation job or `tiering deploy` to create the work pool {name}")
         is_first = False

@@ -40,6 +40,9 @@ TRANSITIONS = {
 """What the move flow of each name does."""
 
 PAUSE_SECONDS_MAX = 30
+WAIT_SECONDS_MAX = 6 * 3600
+"""How long a task waits for units that other runs have leased."""
+
 T = TypeVar("T")
 
 
@@ -156,7 +159,7 @@ def _run(
     lifecycle.choose_datasets(None, dataset)
     lifecycle.prepare_dataset(dataset, now, owner)
     move_ids: set[int] = set()
-    pause = 1
+    pause, waited = 1, 0
     while True:
         plan = span.limit(lifecycle.plan_moves(dataset, now, transitions))
         groups = lifecycle.begin_moves(replace(plan, stays=()), now, owner, 1) if plan.moves else []
@@ -169,9 +172,12 @@ def _run(
         leased += [str(stay.unit) for stay in plan.stays if stay.reasons[0].code == "leased"]
         if not leased:
             return sorted(move_ids)
+        if waited >= WAIT_SECONDS_MAX:
+            cause = f"{lifecycle.abbreviate(leased)} still leased by another run after {waited // 3600} hours"
+            raise errors.LeaseHeld("move", dataset, cause, "`tiering explain` names that run.")
         get_run_logger().info("waiting for another run that has leased %s", lifecycle.abbreviate(leased))
         time.sleep(pause)
-        pause = min(2 * pause, PAUSE_SECONDS_MAX)
+        pause, waited = min(2 * pause, PAUSE_SECONDS_MAX), waited + pause
 
 
 def _take(steps: Sequence[Task[..., Any]], group: Group) -> Group:
