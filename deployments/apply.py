@@ -68,7 +68,7 @@ def deploy(
     Raises:
         AlreadyExists: as `Plan.require_possible`; nothing has been changed.
     """
-    zoneinfo.reset_tzpath(())  # as in `bringup.SERVER_TUNING`
+    zoneinfo.reset_tzpath(())  # as in `runtime.prefect_settings.SERVER_TUNING`
     project, (lines, exported), found = Path.cwd(), read_variables(), Survey(server)
     settings = lines | exported
     default = choose_pool(found.pools.values(), found.deployments.values(), if_unused=not forward)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import shlex
-import shutil
 import signal
 import sys
 import time
@@ -16,14 +14,23 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import certifi
-
+from deployments.external import (
+    BACKUP_WORKER,
+    UI_PATH,
+    UI_URL,
+    Target,
+    apply_options,
+    find_external,
+    remove_ours,
+    without_ours,
+    worker_name,
+)
 from deployments.external import SERVER as SERVER
 from deployments.external import WORKER as WORKER
-from deployments.external import Target, apply_options, find_external, remove_ours, without_ours, worker_name
-from deployments.first_commands import first_commands
 from deployments.ownership import DEFAULT_POOL, choose_pool, is_our_pool
 from deployments.pause import resume
+from deployments.runtime import backup_queue
+from deployments.runtime.prefect_settings import CLIENT_TUNING, QUIET, SERVER_TUNING, minimal_ca_bundle
 from tiering import launch
 from tiering.backup.migration import back_up_migrated
 from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
@@ -40,8 +47,8 @@ from tiering.embedded.processes import (
     wait_ready,
 )
 from tiering.embedded.restored import require_restored
+from tiering.embedded.scratch.directories import configured_parent, remove_abandoned
 from tiering.embedded.stack import Report, ignore_report
-from tiering.embedded.state import write_private
 from tiering.errors import PolicyError
 from tiering.policy.backups import parse_strategy
 from tiering.prefect_api import URL, Server, ui_address
@@ -62,6 +69,7 @@ BACKGROUND_SERVICES = {
     "monitor": set(),
     "mirror": set(),  # idle until the policy file defines regions
     "gateway": set(),
+    "housekeeping": set(),
 }
 MANUAL_COMMANDS = {"postgresql-log": "stream postgresql", "mongodb-log": "stream mongodb", "heartbeat": "heartbeat"}
 SECRETS = {
@@ -77,41 +85,14 @@ SECRETS = {
 SERVER_SECRETS = ("prefect", "postgres.prefect")
 """The Prefect server's login and database password, which it reads at startup."""
 
+WORKERS = (WORKER, BACKUP_WORKER)
+PLATFORM_LOCK = "platform.lock"
+
 # In the first release, each background service had its own process.
-STOP_ORDER = (WORKER, FORK_SERVER, *BACKGROUND_SERVICES, SERVER)
+STOP_ORDER = (*WORKERS, FORK_SERVER, *BACKGROUND_SERVICES, SERVER)
 UI_PORT, MONITOR_PORT = 4200, 9464
 HOST = "127.0.0.1"
 STOP_SECONDS_MAX = 15.0
-
-# No outbound requests: disables server and client telemetry, and promotions in the UI.
-QUIET = {
-    "PREFECT_SERVER_ANALYTICS_ENABLED": "false",
-    "DO_NOT_TRACK": "1",
-    "PREFECT_SERVER_UI_SHOW_PROMOTIONAL_CONTENT": "false",
-    "GX_ANALYTICS_ENABLED": "false",
-}
-# Measured on two cores: the server then drains the events of 1000 tasks in 3–6 s instead of 18–24 s.
-SERVER_TUNING = {
-    "PREFECT_SERVER_SERVICES_TASK_RUN_RECORDER_BATCH_SIZE": "100",
-    "PREFECT_SERVER_SERVICES_TASK_RUN_RECORDER_READ_BATCH_SIZE": "100",
-    "PREFECT_SERVER_SERVICES_TASK_RUN_RECORDER_FLUSH_INTERVAL": "1",
-    "PREFECT_SERVER_SERVICES_EVENT_PERSISTER_BATCH_SIZE": "200",
-    "PREFECT_SERVER_SERVICES_EVENT_PERSISTER_READ_BATCH_SIZE": "100",
-    "PREFECT_SERVER_SERVICES_TRIGGERS_READ_BATCH_SIZE": "100",
-    "PREFECT_SERVER_SERVICES_DB_VACUUM_ENABLED": "events,flow_runs",
-    # On a busy machine, the database exceeds the default timeouts of 5 and 10 seconds.
-    "PREFECT_SERVER_DATABASE_CONNECTION_TIMEOUT": "30",
-    "PREFECT_SERVER_DATABASE_TIMEOUT": "60",
-    # Prefect lists all time zones for each schedule that it reads: instantly from tzdata, in 7 ms from system files.
-    "PYTHONTZPATH": "",
-}
-# Written to .env, so that `prefect` commands in the project use them too.
-CLIENT_TUNING = {
-    "PREFECT_WORKER_QUERY_SECONDS": "1",
-    "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30",
-    # Clients would first request a CSRF token, which this server does not issue: it requires a login instead.
-    "PREFECT_CLIENT_CSRF_SUPPORT_ENABLED": "false",
-}
 
 
 @dataclass(frozen=True)
@@ -134,6 +115,11 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
         StackError: a process did not start; the message includes the end of its log.
     """
     require_restored(stack_dir)
+    with Stack(stack_dir).state.locked(PLATFORM_LOCK):  # two at once would each start a worker
+        return _up(stack_dir, project, report, guarded)
+
+
+def _up(stack_dir: Path, project: Path, report: Report, guarded: bool) -> Timings:
     marks = [time.monotonic()]
     unused = find_unused_services(stack_dir, project)
     given = find_given_services(stack_dir, project / ".env") - unused
@@ -142,6 +128,7 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
     stack = Stack(stack_dir, own_services(given, has_prefect=external is None), report, unused=unused)
     if stack.changed_programs():  # their clients may be from the previous release too
         _stop(stack, STOP_ORDER, report)
+    _clear_after_crash(stack, project, report)
     if stack.regions():
         from tiering.regions.embedded import require_primary
 
@@ -161,28 +148,36 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
         services = [name for name in services if name != "gateway"]
     _start_fork_server(stack, project, services, report)  # it preloads while the deployments are applied
     if MONITOR in services:
-        _write_monitor_url(stack, project / ".env", given)
+        _write_address(stack, project / ".env", given, "TIERING_MONITOR_EXTERNAL_URL", monitor_url(stack.directory))
+    if external is None:
+        _write_address(stack, project / ".env", given, UI_URL, ui_url(stack.directory) + UI_PATH)
     pool = external.find("/work_pools", target.pool) if external else None
     has_worker = pool is None or is_our_pool(pool)  # in another project's pool, a worker would take its runs too
     _apply(stack, project, report, apply_options(stack.state, target, external, has_worker=has_worker))
     marks.append(time.monotonic())
-    if has_worker:
-        _start_worker(stack, project, report, has_monitor=MONITOR in services)
-    else:
+    workers = _choose_workers(project, guarded) if has_worker else ()
+    for name in workers:
+        _start_worker(stack, project, report, has_monitor=MONITOR in services, name=name)
+    if not has_worker:
         report(WORKER, f"not started, because the work pool {target.pool} is yours: its own workers run the flows")
     if external:
         external.close()
     else:
         resume(client_environment(stack), target.pool)
+    servers = set(own_services(given, has_prefect=external is None)) - unused
+    stack.state.record_expected([*servers, *([] if external else [SERVER]), FORK_SERVER, *workers])
     marks.append(time.monotonic())
     return Timings(*(round(end - begin, 1) for begin, end in zip(marks, marks[1:], strict=False)))
 
 
 def down(stack_dir: Path, report: Report = ignore_report) -> None:
-    """Stop the worker and its flow runs, the fork server, the Prefect server and the databases. Data is kept."""
+    """Stop the supervisor, the workers and their runs, the fork server, Prefect and the databases. Data is kept."""
     stack = Stack(stack_dir, report=report)
-    _stop(stack, STOP_ORDER, report)
-    stack.down()
+    stack.stop_supervisor()
+    with stack.state.locked(PLATFORM_LOCK):
+        _stop(stack, STOP_ORDER, report)
+        stack.down()
+    remove_abandoned(configured_parent())
 
 
 def undo(stack_dir: Path, report: Report) -> None:
@@ -195,6 +190,23 @@ def undo(stack_dir: Path, report: Report) -> None:
 def own_services(given: Collection[str], *, has_prefect: bool = True) -> list[str]:
     """Return the services that the stack runs. An embedded Prefect server always needs PostgreSQL."""
     return [name for name in SERVICES if (name == "postgres" and has_prefect) or name not in given]
+
+
+def _clear_after_crash(stack: Stack, project: Path, report: Report) -> None:
+    """If one worker has died, stop the other, so that all unfinished runs are dead. Remove what they have left."""
+    if any(process and not is_running(process) for process in map(stack.state.process, WORKERS)):
+        _stop(stack, WORKERS, report)
+    for directory in remove_abandoned(configured_parent(project / ".env")):
+        report("scratch", f"removed {directory}, which a killed process left")
+
+
+def _choose_workers(project: Path, guarded: bool) -> tuple[str, ...]:
+    """Return the workers to run: the one for backups only if the policy has any."""
+    file = configured_policies(project / ".env", project)
+    with contextlib.suppress(PolicyError):
+        if guarded and parse_strategy(read_policies(file), str(file)).stores:
+            return WORKERS
+    return (WORKER,)
 
 
 def _has_work(stack: Stack, background_service: str) -> bool:
@@ -233,20 +245,6 @@ def _login(stack: Stack) -> str:
     return f"prefect:{stack.state.secret('prefect')}"
 
 
-def minimal_ca_bundle(directory: Path) -> dict[str, str]:
-    """Write a CA bundle with one certificate, and return the variable that makes Prefect's clients use it.
-
-    Each client parses the bundle although the local server uses plain HTTP, and a flow run creates twenty clients.
-    The full bundle adds half to the CPU time of a short run (decision 30).
-    """
-    authority = directory / "authority.pem"
-    if not authority.exists():
-        end = "-----END CERTIFICATE-----\n"
-        directory.mkdir(parents=True, exist_ok=True)
-        write_private(authority, Path(certifi.where()).read_text(encoding="utf-8").partition(end)[0] + end)
-    return {"PREFECT_API_SSL_CERT_FILE": str(authority)}
-
-
 def _choose_target(stack: Stack, project: Path, external: Server | None, report: Report) -> Target:
     """Choose the server and pool, and stop the processes that an earlier `up` started for others."""
     lines, exported = read_variables(project / ".env")
@@ -258,7 +256,7 @@ def _choose_target(stack: Stack, project: Path, external: Server | None, report:
         if URL not in lines | exported and (other := load_prefect_server(project / ".env")):
             report(SERVER, f"not using {other.address} of Prefect's profile: to do so, set {URL} to it")
     if target != Target.read(stack.directory):
-        _stop(stack, (WORKER, FORK_SERVER, *([SERVER] if external else [])), report)
+        _stop(stack, (*WORKERS, FORK_SERVER, *([SERVER] if external else [])), report)
         target.write(stack.directory)
     return target
 
@@ -288,7 +286,8 @@ def _child_environment(stack: Stack, project: Path) -> dict[str, str]:
         environment = QUIET | without_ours(environment, stack.directory) | tuning | dict(external.variables)
         environment |= {"PREFECT_HOME": str(home), "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30"}
     else:
-        environment |= client_environment(stack)
+        lines, _ = read_variables(project / ".env")  # a forked run does not read Prefect's settings there
+        environment = ({UI_URL: lines[UI_URL]} if UI_URL in lines else {}) | environment | client_environment(stack)
     programs = [str(Path(sys.executable).parent), environment.get("PATH", os.defpath)]
     return environment | {"PATH": os.pathsep.join(programs)}
 
@@ -303,17 +302,16 @@ def _monitor_port(stack: Stack, *, is_new: bool = False) -> int:
     return stack.state.port(MONITOR, preferred=MONITOR_PORT)
 
 
-def _write_monitor_url(stack: Stack, env_file: Path, given: Collection[str]) -> None:
-    """Tell commands and flow runs where Data Docs are, unless the user has set another host, such as a proxy's."""
-    name = "TIERING_MONITOR_EXTERNAL_URL"
+def _write_address(stack: Stack, env_file: Path, given: Collection[str], name: str, url: str) -> None:
+    """Write the address of a web page for links, unless the user has set another host, such as a proxy's."""
     lines = env_file.read_text(encoding="utf-8").splitlines()
     if all(f"//{HOST}:" in line for line in lines if f"{name}=" in line and not line.startswith("#")):
-        stack.write_env(env_file, more={name: monitor_url(stack.directory)}, given=given)
+        stack.write_env(env_file, more={name: url}, given=given)
 
 
 def _start_server(stack: Stack, report: Report) -> None:
     if has_old_login(stack):
-        _stop(stack, (WORKER, FORK_SERVER, SERVER), report)
+        _stop(stack, (*WORKERS, FORK_SERVER, SERVER), report)
     was_up = is_running(stack.state.process(SERVER))
     if not was_up:
         wanted = stack.state.known_port(SERVER) or UI_PORT
@@ -322,7 +320,7 @@ def _start_server(stack: Stack, report: Report) -> None:
         if (port := _server_port(stack)) != wanted:
             report(SERVER, f"another program has port {wanted}: using {port}, which `prefect` reads from .env")
         # A worker that outlived its server would continue runs that are about to be marked as Crashed.
-        _stop(stack, [WORKER], ignore_report)
+        _stop(stack, WORKERS, ignore_report)
         url = stack.postgres.prefect_url().replace("postgresql://", "postgresql+asyncpg://", 1)
         environment = {
             "PREFECT_SERVER_DATABASE_CONNECTION_URL": url,
@@ -350,16 +348,20 @@ def _apply(stack: Stack, project: Path, report: Report, options: Collection[str]
         report("deployments", line)
 
 
-def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: bool) -> None:
-    if is_running(stack.state.process(WORKER)):
-        report(WORKER, "already up")
+def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: bool, name: str = WORKER) -> None:
+    if is_running(stack.state.process(name)):
+        report(name, "already up")
         return
-    report(WORKER, "starting")
-    options = ["--pool", Target.read(stack.directory).pool, "--name", worker_name(stack.state)]
-    options += ["--type", "process", "--limit", str(os.cpu_count() or 1)]
-    monitor = {"TIERING_MONITOR_URL": monitor_url(stack.directory), **_monitor_login(stack)}
-    _spawn(stack, WORKER, ["deployments.engine", "worker", "start", *options], project, monitor if has_monitor else {})
-    report(WORKER, "up")
+    report(name, "starting")
+    options = ["--pool", Target.read(stack.directory).pool, "--name", worker_name(stack.state, name)]
+    variables = {"TIERING_MONITOR_URL": monitor_url(stack.directory), **_monitor_login(stack)} if has_monitor else {}
+    if name == BACKUP_WORKER:
+        options += backup_queue.WORKER_OPTIONS
+        variables |= backup_queue.WORKER_VARIABLES
+    else:
+        options += ["--type", "process", "--limit", str(os.cpu_count() or 1)]
+    _spawn(stack, name, ["deployments.engine", "worker", "start", *options], project, variables)
+    report(name, "up")
 
 
 def _start_fork_server(stack: Stack, project: Path, services: Collection[str], report: Report) -> None:
@@ -390,8 +392,8 @@ def _log(stack: Stack, name: str) -> Path:
 def _spawn(stack: Stack, name: str, module: list[str], directory: Path, environment: dict[str, str]) -> None:
     # Not through `sh &`: that sets SIGINT to be ignored, and Prefect then ignores SIGTERM too.
     variables = _child_environment(stack, directory) | environment
-    process = spawn(Command(name, launch.command_of(*module), _log(stack, name), variables, directory))
-    stack.state.record_process(name, process)
+    command = Command(name, launch.command_of(*module), _log(stack, name), variables, directory)
+    spawn(command, partial(stack.state.record_process, name))
 
 
 def _wait_healthy(stack: Stack) -> None:
@@ -433,35 +435,6 @@ def ui_url(stack_dir: Path) -> str:
 def monitor_url(stack_dir: Path) -> str:
     """Return the URL of the monitor's web page."""
     return f"http://{HOST}:{_monitor_port(Stack(stack_dir))}"
-
-
-def activate_command() -> str:
-    """Return the shell command that activates our virtual environment; empty if it is already active."""
-    programs = Path(sys.executable).parent
-    is_active = Path(shutil.which("tiering") or "") == programs / "tiering"
-    return "" if is_active else f". {shlex.quote(os.path.relpath(programs / 'activate'))}"
-
-
-def addresses(stack_dir: Path) -> str:
-    """Return the lines that name the web pages and their login."""
-    is_external = Target.read(stack_dir).address
-    login = (
-        "TIERING_MONITOR_LOGIN in .env, for the monitor" if is_external else "PREFECT_API_AUTH_STRING in .env, for both"
-    )
-    return f"""\
-Prefect UI: {ui_url(stack_dir)}
-Monitor:    {monitor_url(stack_dir)}
-Login:      {login}"""
-
-
-def next_steps(stack_dir: Path, stop: str) -> str:
-    """Return the text that `tiering up` prints at the end; `stop` is the command that stops everything."""
-    activate, (install, move) = activate_command(), first_commands()
-    return f"""\
-{addresses(stack_dir)}
-Next:       {activate and f"{activate} && "}{install}
-            {move}
-Stop:       {stop} (keeps the data)"""
 
 
 def main() -> None:

@@ -26,6 +26,7 @@ from deployments.edits import CHECKSUMS, checksum_of, key_of
 from deployments.merge import MergedDeployment
 from deployments.ownership import Installation
 from deployments.runs import read_runs
+from deployments.runtime import backup_queue
 from tiering import errors
 from tiering.launch import PROJECT, command_of
 from tiering.policy.reader import read_yaml
@@ -195,6 +196,7 @@ class Plan:
             offered = there["base_job_template"].get("variables", {}).get("properties", {})
             ours = {"command": COMMAND, "working_dir": str(self.project)}
             variables = {key: value for key, value in ours.items() if key in offered} | variables
+        pool = self._with_backup_queue(entry)
         if self.variables:
             variables["env"] = self.variables | (variables.get("env") or {})
         variables[TAG] = {
@@ -208,6 +210,16 @@ class Plan:
         }
         rest = {key: value for key, value in entry.items() if key != "schedule"}
         return rest | {"schedules": schedules, "work_pool": pool | {"job_variables": variables}}
+
+    def _with_backup_queue(self, entry: Entry) -> Entry:
+        """Return an entry's `work_pool`, with the queue for backups if the pool is ours and nobody chose another."""
+        pool: Entry = entry["work_pool"]
+        is_ours = pool["name"] in self.found.our_pools or pool["name"] not in self.found.pools
+        queue = self.found.deployments.get(name_of(entry), {}).get("work_queue_name")
+        is_unassigned = not pool.get("work_queue_name") and queue in (None, "default", backup_queue.QUEUE)
+        if is_ours and is_unassigned and entry["entrypoint"].startswith(backup_queue.FLOWS):
+            return pool | {"work_queue_name": backup_queue.QUEUE}
+        return pool
 
     def our_schedules(self, name: str) -> dict[str, bool]:
         """Return the slugs that we created in one of our deployments, as `ownership.our_schedules`.
@@ -296,6 +308,10 @@ class Plan:
                 changes.append(Change("work pool", name, CHANGED, "command and directory", [update]))
             else:
                 changes.append(Change("work pool", name, UNCHANGED))
+            queues = f"/work_pools/{quote(name)}/queues"
+            if not (found and self.found.server.find(queues, backup_queue.QUEUE)):
+                create: Request = ("POST", queues, {"name": backup_queue.QUEUE, "priority": 1})
+                changes.append(Change("work queue", f"{name} {backup_queue.QUEUE}", CREATED, "", [create]))
         return changes
 
     def deployment_changes(self) -> list[Change]:

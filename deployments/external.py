@@ -17,7 +17,9 @@ from tiering.embedded.state import State, write_private
 from tiering.prefect_api import AUTH_STRING, URL, Server, find_server, is_embedded
 from tiering.settings import read_text, read_variables
 
-SERVER, WORKER = "prefect-server", "prefect-worker"
+SERVER, WORKER, BACKUP_WORKER = "prefect-server", "prefect-worker", "backup-worker"
+UI_URL, UI_PATH = "PREFECT_UI_URL", "/v2"
+"""The server's root redirects to its current UI, but a link to a run without this path opens the former one."""
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,8 @@ def without_ours(variables: Mapping[str, str], stack_dir: Path) -> dict[str, str
         has_our_url = state.known_port(SERVER) == int(port[1]) and (has_our_login or is_running(state.process(SERVER)))
     ours = [URL] if has_our_url else []
     ours += [AUTH_STRING] if has_our_url or has_our_login else []
+    if (has_our_url or has_our_home) and re.fullmatch(rf"http://127\.0\.0\.1:\d+{UI_PATH}", variables.get(UI_URL, "")):
+        ours.append(UI_URL)
     if has_our_home:
         ours += ["PREFECT_HOME", "PREFECT_CLIENT_CSRF_SUPPORT_ENABLED", "PREFECT_WORKER_QUERY_SECONDS"]
         ours += ["PREFECT_API_SSL_CERT_FILE"] if is_embedded(variables) else []
@@ -74,9 +78,10 @@ def remove_ours(env_file: Path, stack_dir: Path) -> None:
         write_private(env_file, "\n".join(kept) + "\n")
 
 
-def worker_name(state: State) -> str:
-    """Name the worker, so that it can be told from others: after its death, it still counts as online for a while."""
-    return f"tiering-{socket.gethostname()}-{hashlib.sha256(os.fsencode(state.directory)).hexdigest()[:8]}"
+def worker_name(state: State, process: str = WORKER) -> str:
+    """Name a worker, so that it can be told from others: after its death, it still counts as online for a while."""
+    name = f"tiering-{socket.gethostname()}-{hashlib.sha256(os.fsencode(state.directory)).hexdigest()[:8]}"
+    return f"{name}-backups" if process == BACKUP_WORKER else name
 
 
 def apply_options(state: State, target: Target, external: Server | None, *, has_worker: bool) -> list[str]:
@@ -84,5 +89,6 @@ def apply_options(state: State, target: Target, external: Server | None, *, has_
     options = ["--pool", target.pool, *([] if external else ["--take-over"]), *([] if has_worker else ["--forward"])]
     may_be_alive = not has_worker or is_running(state.process(WORKER))
     if external and not may_be_alive and external.find("/work_pools", target.pool):
-        may_be_alive = bool(set(external.online_workers(target.pool)) - {worker_name(state)})
+        ours = {worker_name(state), worker_name(state, BACKUP_WORKER)}
+        may_be_alive = bool(set(external.online_workers(target.pool)) - ours)
     return options if may_be_alive else [*options, "--reconcile"]

@@ -42,6 +42,7 @@ PRELOADED = (
     *("tiering.stores.mongo.documents", "tiering.stores.lake.tables", "pyiceberg.io.pyarrow"),
     "sqlalchemy.dialects.postgresql",
     *("deployments.lateness", "deployments.gaps", "tiering.recovery.heartbeat", "tiering.monitor.watchdog"),
+    "deployments.runtime.housekeeping",
     *("tiering.backup.postgres.service", "tiering.backup.mongo.service"),
     *(f"tiering.backup.{store}.backups" for store in ("postgres", "mongo", "redis", "lake", "files")),
 )

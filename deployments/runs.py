@@ -10,6 +10,8 @@ from prefect.settings import get_current_settings
 from tiering.errors import SettingsError
 from tiering.prefect_api import UNFINISHED, URL, VARIABLES, Entry, Server, read_mark
 
+RETRY = "AwaitingRetry"
+
 
 def current_server() -> Server:
     """Return the server that Prefect's own clients in this process use.
@@ -31,21 +33,50 @@ def read_runs(server: Server, deployments: Collection[Entry], types: Collection[
 
 
 def reconcile(server: Server, pool: str) -> int:
-    """Mark our unfinished flow runs in a pool, and their subflows, as Crashed; return how many there were.
+    """Mark our unfinished flow runs in a pool as Crashed, and free its deployments' slots; return the number of runs.
 
     Call it only while the pool has no worker, so that none of these runs can still be alive.
     """
-    todo = [run for run in read_runs(server, server.read_ours(), UNFINISHED) if run["work_pool_name"] == pool]
-    crashed = {"type": "CRASHED", "message": "The worker exited before the run finished; detected at startup."}
-    count = 0
-    while todo:
-        for run in todo:
-            server.request("POST", f"/flow_runs/{run['id']}/set_state", {"state": crashed, "force": True})
-        count += len(todo)
-        chosen = {"parent_flow_run_id": {"any_": [run["id"] for run in todo]}, "state": {"type": {"any_": UNFINISHED}}}
-        # A child that has a deployment runs in a process of its own.
-        todo = [run for run in server.read_all("flow_runs", flow_runs=chosen) if not run["deployment_id"]]
+    deployments = server.read_ours()
+    runs = [run for run in read_runs(server, deployments, [*UNFINISHED, "PAUSED"]) if run["work_pool_name"] == pool]
+    # A paused run waits in its process, so nothing would act on its approval. A suspended one gets a new process.
+    runs = [run for run in runs if not run["state"]["state_details"].get("pause_reschedule")]
+    count = mark_crashed(server, runs, "The worker exited before the run finished; detected at startup.")
+    for deployment in find_leaked_slots(server, deployments):
+        if deployment["work_pool_name"] == pool:
+            free_slots(server, deployment)
     return count
+
+
+def mark_crashed(server: Server, runs: list[Entry], message: str) -> int:
+    """Mark flow runs and their unfinished subflows as Crashed, which frees their slots; return how many there were."""
+    crashed, count = {"type": "CRASHED", "message": message}, 0
+    while runs:
+        for run in runs:
+            server.request("POST", f"/flow_runs/{run['id']}/set_state", {"state": crashed, "force": True})
+        count += len(runs)
+        chosen = {"parent_flow_run_id": {"any_": [run["id"] for run in runs]}, "state": {"type": {"any_": UNFINISHED}}}
+        # A child that has a deployment runs in a process of its own.
+        runs = [run for run in server.read_all("flow_runs", flow_runs=chosen) if not run["deployment_id"]]
+    return count
+
+
+def find_leaked_slots(server: Server, deployments: Collection[Entry]) -> list[Entry]:
+    """Return the deployments whose concurrency limit counts a run although they have none in progress.
+
+    The server keeps the count in its database and the lease in memory. After a restart, deleting a run leaves its slot.
+    """
+    counted = [entry for entry in deployments if (entry["global_concurrency_limit"] or {}).get("active_slots")]
+    # A run that waits for a retry is Scheduled, and keeps its slot.
+    runs = read_runs(server, counted, [*UNFINISHED, "SCHEDULED"])
+    busy = {run["deployment_id"] for run in runs if run["state_type"] in UNFINISHED or run["state_name"] == RETRY}
+    return [deployment for deployment in counted if deployment["id"] not in busy]
+
+
+def free_slots(server: Server, deployment: Entry) -> None:
+    """Reset the count of a deployment's concurrency limit."""
+    limit_id = deployment["global_concurrency_limit"]["id"]
+    server.request("PATCH", f"/v2/concurrency_limits/{limit_id}", {"active_slots": 0})
 
 
 def start_run(name: str) -> bool:

@@ -1,4 +1,4 @@
-"""The background services: WAL and oplog archiving, the heartbeat, the archive gap check, the monitor, the mirror.
+"""The background services: WAL and oplog archiving, the heartbeat, the monitor, the mirror, housekeeping and others.
 
 They run as threads of one process, and so share their imports. A service that stops is restarted, and the cause is
 written to its log.
@@ -20,7 +20,7 @@ from tiering.model.backup import StoreName
 from tiering.model.text import lines
 from tiering.service import Reporter, Service
 
-NAMES = ("postgresql-log", "mongodb-log", "heartbeat", "log-gaps", "monitor", "mirror", "gateway")
+NAMES = ("postgresql-log", "mongodb-log", "heartbeat", "log-gaps", "monitor", "mirror", "gateway", "housekeeping")
 RESTART_DELAYS = (DELAY_SECONDS, 300.0)
 STOP_SECONDS_MAX = 12.0
 
@@ -54,6 +54,10 @@ def make_service(name: str, log: Reporter) -> Service:
             from tiering.gateway.service import Gateway
 
             return Gateway(log)
+        case "housekeeping":
+            from deployments.runtime.housekeeping import Housekeeping
+
+            return Housekeeping(log)
         case _:
             from deployments.gaps import GapWatch
 

@@ -4,6 +4,8 @@
 #   docker compose --env-file .env -f infra/compose.yaml --profile app up -d    also the installation, worker and services
 name: tiering
 
+x-logging: &logging {driver: json-file, options: {max-size: 10m, max-file: "3"}} # by default, Docker never rotates logs
+
 x-redis: &redis
   image: &redis-image redis:8.8.0
   network_mode: host # a cluster announces its nodes' addresses, which must be the same inside and outside
@@ -20,12 +22,14 @@ x-redis: &redis
       END
   volumes: ["redis:/data"]
   restart: unless-stopped
+  logging: *logging
 
 x-app: &app
   image: tiering:${TIERING_VERSION:-0.4.0}
   profiles: [app]
   network_mode: host # reaches the stores at the same addresses as programs on the host
   read_only: true
+  logging: *logging
   volumes:
     - /tmp # scratch space: the lake files being exported, and test restores
     - ../deployments/policies.yaml:/app/deployments/policies.yaml:ro
@@ -39,7 +43,7 @@ x-app: &app
     PREFECT_API_AUTH_STRING:
     PREFECT_API_KEY:
     PREFECT_UI_URL:
-    SERVICES: ${SERVICES:-monitor postgresql-log mongodb-log heartbeat log-gaps}
+    SERVICES: ${SERVICES:-monitor postgresql-log mongodb-log heartbeat log-gaps housekeeping}
     TIERING_HOT_PG_URL:
     TIERING_WARM_PG_URL:
     TIERING_HOT_MONGO_URL:
@@ -117,6 +121,7 @@ services:
       {test: [CMD, pg_isready, -h, 127.0.0.1, -U, tiering, -d, trading], interval: 2s, retries: 300}
     stop_grace_period: 1m
     restart: unless-stopped
+    logging: *logging
 
   redis-1: {<<: *redis, environment: {PORT: 7001, REDIS_PASSWORD: "${REDIS_PASSWORD:?set REDIS_PASSWORD}"}}
   redis-2: {<<: *redis, environment: {PORT: 7002, REDIS_PASSWORD: "${REDIS_PASSWORD}"}}
@@ -167,6 +172,7 @@ services:
     volumes: ["mongo:/data/db"]
     stop_grace_period: 1m
     restart: unless-stopped
+    logging: *logging
 
   mongo-replica-set: # initiates the set once, and exits when it has a primary
     image: *mongo-image
@@ -205,6 +211,7 @@ services:
     volumes: ["s3:/data"]
     healthcheck: {test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:8333/healthz"], interval: 2s, retries: 300}
     restart: unless-stopped
+    logging: *logging
 
   prefect:
     image: prefecthq/prefect:3.8.8-python3.11
@@ -215,6 +222,7 @@ services:
       # On a busy machine, the database exceeds the default timeouts of 5 and 10 seconds.
       PREFECT_SERVER_DATABASE_CONNECTION_TIMEOUT: "30"
       PREFECT_SERVER_DATABASE_TIMEOUT: "60"
+      PREFECT_SERVER_SERVICES_DB_VACUUM_ENABLED: events,flow_runs # runs are kept for 90 days; by default, forever
       PREFECT_SERVER_ANALYTICS_ENABLED: "false"
       PREFECT_SERVER_UI_SHOW_PROMOTIONAL_CONTENT: "false"
       DO_NOT_TRACK: "1"
@@ -226,6 +234,7 @@ services:
       timeout: 10s
       retries: 60
     restart: unless-stopped
+    logging: *logging
 
   prefect-database: # creates Prefect's database once, then exits
     image: *postgres-image
@@ -271,6 +280,7 @@ services:
     environment: {TIERING_MONITOR_LOGIN: "${TIERING_MONITOR_LOGIN:-}"}
     volumes: ["./prometheus:/etc/prometheus:ro", "prometheus:/prometheus"]
     restart: unless-stopped
+    logging: *logging
 
   grafana: # port 3000, with the Tiering dashboard; uses the monitor's login
     image: grafana/grafana:13.1.2
@@ -290,6 +300,7 @@ services:
       - ./grafana/tiering.json:/etc/dashboards/tiering.json:ro
       - grafana:/var/lib/grafana
     restart: unless-stopped
+    logging: *logging
 
 volumes:
   postgres:

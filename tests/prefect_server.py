@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from prefect.events.worker import EventsWorker
 from prefect.logging.handlers import APILogWorker
 
-from deployments.bringup import QUIET, SERVER_TUNING, minimal_ca_bundle
+from deployments.runtime.prefect_settings import QUIET, SERVER_TUNING, minimal_ca_bundle
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, inherited_environment, spawn, stop, wait_ready

@@ -17,6 +17,7 @@ from deployments import bringup, interrupts
 from deployments.demo.report import Broken
 from deployments.demo.terminal import out, progress, say, step
 from deployments.external import find_external
+from deployments.runtime.summary import activate_command
 from tiering.embedded import Stack, find_given_services
 from tiering.embedded.processes import is_running, stop
 from tiering.embedded.stack import Report, ignore_report
@@ -152,7 +153,7 @@ def _show_kept(place: Path, *, has_monitor: bool) -> None:
         lines["Monitor"] = bringup.monitor_url(directory)
     lines["Login"] = bringup.client_environment(Stack(directory))["PREFECT_API_AUTH_STRING"]
     lines["Databases"] = f"their URLs are in {PLACE / '.env'}"
-    if activate := bringup.activate_command():
+    if activate := activate_command():
         lines["Commands"] = activate
     lines["Query"] = f'(cd {PLACE} && tiering query "SELECT count(*), max(close) FROM index_bars")'
     lines["Stop"] = "tiering demo --stop"

@@ -120,6 +120,7 @@ CAMPAIGNS = (
         writes=False,
     ),
     Campaign("flow.kill", "tests.faults.flow_kills", "--kills 5 --sample", part("--kills", 300, 20)),
+    Campaign("flow.power_cut", "tests.faults.power_cuts", "--cuts 3 --sample", part("--cuts", 20, 3)),
     Campaign("flow.schedules", "tests.faults.flows.schedules", "--sample", part("--minutes", 60, 2)),
     Campaign("flow.own_day", "tests.faults.flows.own_day", "--sample", lambda s: ["--sample"] if s < 1 else []),
     Campaign("flow.compose_day", "tests.faults.flows.compose_day", "--sample", lambda s: ["--sample"] if s < 1 else []),

@@ -178,6 +178,31 @@ def test_container_entry_point_supervises_worker_and_fork_server(world: World, p
     assert SLOW_START.split(",")[0] not in processes.log
 
 
+def test_container_keeps_a_place_for_backups(world: World, processes: Processes) -> None:
+    """A blocked move takes the only place. The second worker runs a backup flow, also after it was killed."""
+    world.insert_day(days_ago(30))
+    client = processes.client
+    retention = client.read_deployment_by_name("backup-retention/all").id
+
+    def second_worker() -> Process | None:
+        children = psutil.Process(program.pid).children()
+        pids = [child.pid for child in children if child.status() != "zombie" and "--work-queue" in child.cmdline()]
+        return next((process for process in find_descendants(program.pid) if process.pid in pids), None)
+
+    with processes.start("worker", "deployments.worker", "--limit", "1") as program:
+        with blocked(world):
+            move = processes.submit()
+            processes.wait(move, StateType.RUNNING)
+            os.kill(wait_until(second_worker, "the second worker").pid, signal.SIGKILL)
+            backup = client.create_flow_run_from_deployment(retention, parameters={"dry_run": True}).id
+            assert processes.wait(backup, *ENDS) is StateType.COMPLETED
+            assert state_type(client, move) is StateType.RUNNING
+        assert processes.wait(move, *ENDS) is StateType.COMPLETED
+        family = find_descendants(program.pid)
+        os.kill(program.pid, signal.SIGTERM)
+        wait_until(lambda: not any(map(is_running, [program, *family])), "the end of all")
+
+
 def answers(home: str) -> bool:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         return connect(connection, home)

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
+from deployments.runtime.prefect_settings import SERVER_TUNING
 from infra.make_env import IMAGES
 from tests.infra.checkers import INFRA, planted, run
 from tiering.embedded.install.lock import LOCKS, read_lock
@@ -56,6 +57,15 @@ def test_linter_finds_an_injected_fault(fault: str, tmp_path: Path) -> None:
 
 def test_without_a_profile_the_stores_start() -> None:
     assert {name for name, service in SERVICES.items() if not service.get("profiles")} == STORES
+
+
+def test_logs_and_run_history_are_bounded() -> None:
+    lasting = {name: service for name, service in SERVICES.items() if "restart" in service}
+    assert [name for name, service in lasting.items() if "max-size" not in str(service.get("logging"))] == []
+    vacuum = "PREFECT_SERVER_SERVICES_DB_VACUUM_ENABLED"
+    deployment = next(yaml.safe_load_all((INFRA / "kubernetes" / "prefect" / "server.yaml").read_text()))
+    in_pod = {entry["name"]: entry for entry in deployment["spec"]["template"]["spec"]["containers"][0]["env"]}
+    assert SERVICES["prefect"]["environment"][vacuum] == in_pod[vacuum]["value"] == SERVER_TUNING[vacuum]
 
 
 def test_every_image_has_a_version() -> None:

@@ -84,6 +84,19 @@ def test_trading_tables_are_created_and_seeded_only_if_the_policy_names_them(sit
 
 
 @pytest.mark.slow
+def test_up_suggests_test_data_only_while_there_is_no_data(site, monkeypatch):
+    index_bars = re.search(r"  index_bars:\n(    .*\n)+", SHIPPED.read_text())[0].replace("market_data", "telemetry")
+    write(site, {"policies.yaml": POLICY.partition("  readings")[0] + index_bars})
+    monkeypatch.chdir(site.directory)
+    assert first_commands()[0] == "tiering install && tiering seed"
+    site.ok("install")
+    assert first_commands()[0] == "tiering install && tiering seed"
+    (site.directory / "bars.csv").write_text("date,symbol,open,high,low,close,volume\n2024-01-02,SPX,1,1,1,1,1\n")
+    site.ok("load", "bars.csv", "--dataset", "index_bars")
+    assert first_commands()[0] == "tiering install"
+
+
+@pytest.mark.slow
 def test_documents_without_mongodb_are_reported_once(site):
     site.set_policy()
     refused = site.tiering("install")

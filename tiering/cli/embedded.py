@@ -226,14 +226,16 @@ def _show(stack: Stack, as_json: bool) -> bool:
     return all(row["up"] for row in document["servers"])
 
 
-def describe_servers(stack: Stack) -> tuple[dict[str, Any], out.Table]:
-    """Return the state of the servers as a JSON document and as a table."""
+def describe_servers(stack: Stack, *, with_prefect: bool = False) -> tuple[dict[str, Any], out.Table]:
+    """Return the state of the servers as a JSON document and as a table; `with_prefect` lists all that `up` runs."""
+    from tiering.embedded.expected import read_status
+
     every = [("", stack), *((f"{region.directory.name}/", region) for region in stack.regions())]
     rows = [
         {"server": place + name, "up": process is not None, "pid": process and process.pid, "port": one.port(name)}
         | {"is_stopped": process is None and name in one.state.paused()}
         for place, one in every
-        for name, process in one.status().items()
+        for name, process in (read_status(one) if with_prefect else one.status()).items()
     ]
     states = ["up" if row["up"] else "stopped" if row["is_stopped"] else "down" for row in rows]
     shown = [

@@ -1,4 +1,4 @@
-"""Commands for the whole platform, Prefect included: `up`, `down`, `status`, `deploy`, `secrets` and `demo`."""
+"""Commands for the whole platform, Prefect included, such as `up`, `down`, `status`, `deploy` and `secrets`."""
 
 from __future__ import annotations
 
@@ -83,27 +83,66 @@ def start_platform(directory: Path, report: Report) -> Any:
 
 def addresses(directory: Path) -> str:
     """Return the lines that name a running platform's web pages and their login."""
-    return str(_deployments("bringup").addresses(directory))
+    return str(_deployments("runtime.summary").addresses(directory))
 
 
-def up(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
+def up(
+    directory: Directory = DEFAULT_DIRECTORY,
+    foreground: Annotated[
+        bool, typer.Option("--foreground", help="Keep running, and restart every process that dies.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
     """Start the embedded servers, Prefect and a worker.
 
     Also creates the deployments and writes `.env` in the current directory. Safe to run again at any time. A service
     whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`. If
     PREFECT_API_URL names a Prefect server of your own, the flows are deployed there and no other one is started.
 
+    With --foreground, SIGTERM, Ctrl-C and `tiering down` stop everything. `tiering systemd-unit` starts it at boot.
+
     Examples:
         tiering up
+        tiering up --foreground
     """
+    if foreground:
+        _deployments("runtime.supervisor").claim(directory)
     with show_progress() as report:
         timings = start_platform(directory, report)
     bringup = _deployments("bringup")
-    out.note(bringup.next_steps(directory, "make down" if Path.cwd() == Path(PROJECT).resolve() else "tiering down"))
+    stop = "make down" if Path.cwd() == Path(PROJECT).resolve() else "tiering down"
+    out.note(_deployments("runtime.summary").next_steps(directory, stop))
     warn_about_location(Path(".env"), directory)
     if as_json:
         pages = {"ui": bringup.ui_url(directory), "monitor": bringup.monitor_url(directory)}
         out.emit({**pages, "directory": directory.resolve(), "seconds": timings}, as_json)
+    if foreground:
+        sys.stdout.flush()
+        _deployments("runtime.supervisor").Supervisor(directory).run()
+
+
+def systemd_unit(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
+    """Print a systemd unit that starts everything at boot.
+
+    The unit runs `tiering up --foreground` in the current directory, as the current user. Save it as
+    /etc/systemd/system/tiering.service. See docs/guides/unattended.md.
+
+    Examples:
+        tiering systemd-unit
+    """
+    import pwd
+
+    from tiering.embedded.processes import inherited_environment
+    from tiering.settings import read_variables
+
+    systemd, (lines, exported) = _deployments("runtime.systemd"), read_variables()
+    names = [name for name in sorted(exported) if name.startswith(("TIERING_", "PREFECT_"))]
+    names = [name for name in names if exported[name] != lines.get(name) and name != "TIERING_STACK_DIR"]
+    user, path = pwd.getpwuid(os.geteuid()).pw_name, inherited_environment().get("PATH", os.defpath)
+    unit = systemd.write_unit(sys.executable, Path.cwd(), directory.resolve(), user, path, needs_variables=bool(names))
+    out.emit_text({"unit": unit, "variables": names}, as_json, unit.rstrip("\n"))
+    if names:
+        out.note(f"Set in this shell, but not in .env: {', '.join(names)}. Write them to {systemd.ENVIRONMENT_FILE}.")
 
 
 def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
@@ -117,25 +156,34 @@ def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> Non
     out.emit({"stopped": directory.resolve()}, as_json)
 
 
-def status(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
+def status(
+    directory: Directory = DEFAULT_DIRECTORY,
+    check: Annotated[bool, typer.Option("--check", help="Skip the map, and exit with 1 if a process is down.")] = False,
+    as_json: Json = False,
+) -> None:
     """Show the processes that `up` started, and the data map.
 
-    The map shows each dataset's tiers along time. Exits with 0 even if a process is down. For a check that fails, use
-    `tiering stack status`.
+    The map shows each dataset's tiers along time. Without --check, exits with 0 even if a process is down.
 
     Examples:
         tiering status
+        tiering status --check
     """
     from tiering.cli.data_map import print_maps, read_maps, to_document
-    from tiering.embedded import Stack
+    from tiering.embedded.expected import open_expected
 
-    document, servers = describe_servers(Stack(directory))
-    if as_json:
+    document, servers = describe_servers(open_expected(directory), with_prefect=True)
+    down = [row["server"] for row in document["servers"] if not row["up"]]
+    if as_json and not check:
         maps = read_maps()
-        out.emit(document | {"datasets": None if maps is None else [to_document(one) for one in maps]}, as_json)
-        return
-    out.emit(document, as_json, servers)  # first, because a store that is down delays the map
-    if maps := read_maps():
+        document |= {"datasets": None if maps is None else [to_document(one) for one in maps]}
+    out.emit(document, as_json, servers)  # before the map, which a store that is down delays
+    if down:
+        regions = " and `tiering stack up --regions 2`" if any("/" in name for name in down) else ""
+        out.note(f"Down: {', '.join(down)}. HINT: Run `tiering up`{regions}.")
+    if check:
+        raise typer.Exit(out.FAILED if down else 0)
+    if not as_json and (maps := read_maps()):
         print_maps(maps)
 
 

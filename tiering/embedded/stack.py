@@ -42,7 +42,7 @@ from tiering.embedded.state import Origin, Program, State
 from tiering.prefect_api import is_reference
 from tiering.settings import Settings, read_variables
 
-STOP_SECONDS_MAX = 20.0
+STOP_SECONDS_MAX, SUPERVISOR_SECONDS_MAX = 20.0, 150.0
 SERVICES = ("postgres", "redis", "mongo", "s3")
 # A service is external, and is not started here, if the environment has its URL.
 GIVEN_BY = {
@@ -171,10 +171,17 @@ class Stack:
 
     def down(self) -> None:
         """Stop every recorded process of the stack and its regions, including services outside `services`."""
+        self.stop_supervisor()
         for region in self.regions():
             region.down()
         with self.state.locked():
             self._stop(self.state.processes())
+
+    def stop_supervisor(self) -> None:
+        """End `tiering up --foreground`, which would restart what is stopped. It stops the stack before it exits."""
+        if (supervisor := self.state.supervisor()) and supervisor.pid != os.getpid():
+            self._report("supervisor", "stopping")
+            stop(supervisor, signal.SIGTERM, SUPERVISOR_SECONDS_MAX)
 
     def regions(self) -> list[Stack]:
         """Return the other regions that have ever been started, for inspecting and stopping them."""

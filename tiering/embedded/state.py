@@ -6,20 +6,26 @@ import base64
 import contextlib
 import fcntl
 import json
+import logging
 import os
 import re
 import secrets
 import threading
+import time
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Process
+from tiering.embedded.processes import Process, is_running
+
+log = logging.getLogger(__name__)
+
+LOCK_POLL_SECONDS, LOCK_QUIET_SECONDS, LOCK_SECONDS_MAX = 0.05, 5.0, 1800.0
 
 
 class Origin(StrEnum):
@@ -53,10 +59,31 @@ class State:
 
     @contextlib.contextmanager
     def locked(self, name: str = "lock") -> Iterator[None]:
-        """Exclude a concurrent `up` or `down` with a file lock, which is released if the process dies."""
-        with (self.directory / name).open("w") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
+        """Exclude a concurrent `up` or `down` with a file lock, which is released if the process dies.
+
+        Raises:
+            StackError: another process has held the lock for LOCK_SECONDS_MAX.
+        """
+        path, began, is_reported = self.directory / name, time.monotonic(), False
+        with path.open("w") as file:
+            while not _try_lock(file):
+                waited = time.monotonic() - began
+                if waited > LOCK_SECONDS_MAX:
+                    cause = f"another command has been starting or stopping servers for {waited / 60:.0f} minutes"
+                    raise StackError("lock", str(path), cause, "Wait for that command, or end it.")
+                if waited > LOCK_QUIET_SECONDS and not is_reported:
+                    log.warning("waiting for another command that is starting or stopping servers in %s", path.parent)
+                    is_reported = True
+                time.sleep(LOCK_POLL_SECONDS)
             yield
+
+    def is_locked(self) -> bool:
+        """Return whether a command holds one of the locks, and so may have stopped a process on purpose."""
+        for path in self.directory.glob("*lock"):
+            with path.open() as file:
+                if not _try_lock(file):
+                    return True
+        return False
 
     def port(self, name: str, preferred: int | None = None) -> int:
         """Return a server's port. The first call chooses a free one, the preferred one if possible."""
@@ -180,6 +207,26 @@ class State:
             unused.clear()
             unused.update(dict.fromkeys(sorted(services), True))
 
+    def expected(self) -> frozenset[str]:
+        """Return the services and Prefect's processes that `tiering up` runs; empty if it has never finished."""
+        return frozenset(self._read("expected"))
+
+    def record_expected(self, names: Collection[str]) -> None:
+        """Record what `tiering up` runs. It stays recorded after `down`."""
+        with self._editing("expected") as expected:
+            expected.clear()
+            expected.update(dict.fromkeys(sorted(names), True))
+
+    def supervisor(self) -> Process | None:
+        """Return the process of `tiering up --foreground`, if it is running."""
+        recorded = self._read("supervisor")
+        return Process(**recorded) if recorded and is_running(Process(**recorded)) else None
+
+    def record_supervisor(self, process: Process) -> None:
+        """Record the process of `tiering up --foreground`."""
+        with self._editing("supervisor") as recorded:
+            recorded.update(asdict(process))
+
     def _read(self, section: str) -> dict[str, Any]:
         return dict(self._load().get(section, {}))
 
@@ -207,6 +254,14 @@ class State:
 
     def _save(self, record: dict[str, Any]) -> None:
         write_private(self._file, json.dumps(record, indent=1) + "\n")
+
+
+def _try_lock(file: TextIO) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def generate_key() -> str:

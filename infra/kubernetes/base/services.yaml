@@ -30,6 +30,7 @@ spec:
             - mongodb-log
             - heartbeat
             - log-gaps
+            - housekeeping
             - monitor
           envFrom: [{secretRef: {name: tiering}}]
           env: # overrides values from a .env written for another environment

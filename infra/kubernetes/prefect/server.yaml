@@ -25,6 +25,8 @@ spec:
               valueFrom: {secretKeyRef: {name: tiering, key: PREFECT_SERVER_DATABASE_CONNECTION_URL}}
             - name: PREFECT_SERVER_API_AUTH_STRING # anyone with API access can run commands in the workers
               valueFrom: {secretKeyRef: {name: tiering, key: PREFECT_API_AUTH_STRING}}
+            - name: PREFECT_SERVER_SERVICES_DB_VACUUM_ENABLED # runs are kept for 90 days; by default, forever
+              value: events,flow_runs
           ports: [{name: http, containerPort: 4200}]
           startupProbe: {httpGet: {path: /api/health, port: http}, periodSeconds: 5, failureThreshold: 60}
           readinessProbe: {httpGet: {path: /api/health, port: http}, timeoutSeconds: 10}

@@ -1,0 +1,14 @@
+"""A place for backups that no other run can take (decision 72).
+
+The backup deployments of our pools have a work queue of their own. The main worker polls all queues, this one first. A
+second worker polls only this queue, so a backup starts even if slow or blocked runs fill the main one.
+
+A container's entry point imports this module, so it imports nothing.
+"""
+
+QUEUE = "backups"
+FLOWS = "flows.backup."
+"""What the entrypoints of the deployments in the queue start with."""
+
+WORKER_OPTIONS = ("--type", "process", "--work-queue", QUEUE, "--limit", "1")
+WORKER_VARIABLES = {"PREFECT_WORKER_QUERY_SECONDS": "10"}  # it is rarely needed, and every poll costs the server CPU

@@ -1,0 +1,66 @@
+"""The background service `housekeeping`: rotates logs, and removes what killed processes have left."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+
+from typing_extensions import override
+
+from deployments.runs import current_server
+from deployments.runtime.logs import rotate_logs
+from deployments.runtime.lost_runs import LostRuns
+from tiering.embedded.scratch.directories import configured_parent, remove_abandoned
+from tiering.errors import TieringError
+from tiering.service import Reporter, Service
+from tiering.settings import read_variables
+
+EVERY_SECONDS = 120.0
+
+
+class Housekeeping(Service):
+    """Runs each chore every two minutes. One that fails does not stop the others."""
+
+    def __init__(self, log: Reporter) -> None:
+        self._log, self._lost_runs = log, LostRuns()
+        self._action_count = 0
+
+    @override
+    def run(self, stop: threading.Event) -> None:
+        while not stop.wait(EVERY_SECONDS):
+            self.run_chores()
+
+    def run_chores(self) -> None:
+        """Run each chore once, and log what it has done."""
+        chores = {"rotate logs": _rotate_logs, "clear scratch space": _clear_scratch, "check runs": self._check_runs}
+        for name, chore in chores.items():
+            try:
+                for action in chore():
+                    self._action_count += 1
+                    self._log(action)
+            except (TieringError, OSError) as exc:
+                self._log(f"could not {name}: {exc}")
+
+    def _check_runs(self) -> Iterator[str]:
+        with closing(current_server()) as server:
+            yield from self._lost_runs.check(server, datetime.now(UTC))
+
+    @override
+    def status(self) -> str:
+        return f"actions: {self._action_count}"
+
+    @override
+    def result(self) -> dict[str, object]:
+        return {"actions": self._action_count}
+
+
+def _rotate_logs() -> Iterator[str]:
+    if stack_dir := read_variables()[1].get("TIERING_STACK_DIR"):  # containers log to stderr
+        yield from (f"rotated {log}" for log in rotate_logs(Path(stack_dir)))
+
+
+def _clear_scratch() -> Iterator[str]:
+    yield from (f"removed {path}, which a killed process left" for path in remove_abandoned(configured_parent()))

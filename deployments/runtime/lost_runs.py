@@ -1,0 +1,61 @@
+"""End the flow runs that a crash left unfinished in Prefect, and free the concurrency slots that no run holds.
+
+Until then, such a run or slot blocks all later runs of its deployment. `tiering up` clears both before it starts its
+workers (`runs.reconcile`), and automations.yaml crashes a run whose heartbeats stop. But containers cannot know that no
+other worker is alive, and an automation never fires if the server lost the event that arms it. This check needs only
+what is in the server's database.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+
+from deployments.runs import find_leaked_slots, free_slots, mark_crashed, read_runs
+from tiering.prefect_api import UNFINISHED, Entry, Server
+
+SILENCE_MAX = timedelta(minutes=10)
+"""Twenty heartbeats, and twice the time after which an automation reschedules a run that has not started."""
+
+
+class LostRuns:
+    """Acts on what two checks in a row have found: after an outage of the server, live runs need time to report."""
+
+    def __init__(self) -> None:
+        self._state_ids: set[str] = set()
+        self._limit_versions: set[tuple[str, str]] = set()
+
+    def check(self, server: Server, now: datetime) -> Iterator[str]:
+        """Check our deployments once, and yield a line for each repair."""
+        deployments = server.read_ours()
+        silent = [run for run in read_runs(server, deployments, UNFINISHED) if _is_silent(server, run, now)]
+        for run in silent:
+            if run["state_id"] in self._state_ids:
+                cause = f"{run['state_name']} without a heartbeat for {SILENCE_MAX.total_seconds() / 60:.0f} minutes"
+                mark_crashed(server, [run], f"{cause}. The next run resumes its work.")
+                yield f"marked the run {run['name']} as Crashed: {cause}"
+        self._state_ids = {run["state_id"] for run in silent}
+
+        leaked = find_leaked_slots(server, deployments)
+        for deployment in leaked:
+            if _limit_version(deployment) in self._limit_versions:
+                free_slots(server, deployment)
+                yield f"freed a concurrency slot of {deployment['entrypoint']}/{deployment['name']} that no run held"
+        self._limit_versions = {_limit_version(deployment) for deployment in leaked}
+
+
+def _limit_version(deployment: Entry) -> tuple[str, str]:
+    limit = deployment["global_concurrency_limit"]
+    return limit["id"], limit["updated"]
+
+
+def _is_silent(server: Server, run: Entry, now: datetime) -> bool:
+    since = now - SILENCE_MAX
+    if datetime.fromisoformat(run["state"]["timestamp"]) > since:
+        return False
+    heartbeats = {
+        "occurred": {"since": since.isoformat(), "until": (now + SILENCE_MAX).isoformat()},
+        "event": {"name": ["prefect.flow-run.heartbeat"]},
+        "resource": {"id": [f"prefect.flow-run.{run['id']}"]},
+    }
+    return not server.request("POST", "/events/filter", {"filter": heartbeats, "limit": 1})["events"]

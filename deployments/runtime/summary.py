@@ -1,0 +1,45 @@
+"""The text that `tiering up` prints at its end: addresses, login and next steps."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+from deployments.bringup import monitor_url, ui_url
+from deployments.external import Target
+from deployments.first_commands import first_commands
+
+
+def activate_command() -> str:
+    """Return the shell command that activates our virtual environment; empty if it is already active."""
+    programs = Path(sys.executable).parent
+    is_active = Path(shutil.which("tiering") or "") == programs / "tiering"
+    return "" if is_active else f". {shlex.quote(os.path.relpath(programs / 'activate'))}"
+
+
+def addresses(stack_dir: Path) -> str:
+    """Return the lines that name the web pages and their login."""
+    if Target.read(stack_dir).address:
+        login = "TIERING_MONITOR_LOGIN in .env is user:password, for the monitor"
+    else:
+        login = (
+            "PREFECT_API_AUTH_STRING in .env is user:password, for both\n"
+            "            (Prefect asks for all of it in one field, the monitor for the two parts)"
+        )
+    return f"""\
+Prefect UI: {ui_url(stack_dir)}
+Monitor:    {monitor_url(stack_dir)}
+Login:      {login}"""
+
+
+def next_steps(stack_dir: Path, stop: str) -> str:
+    """Return the text that `tiering up` prints at the end; `stop` is the command that stops everything."""
+    activate, (install, move) = activate_command(), first_commands()
+    return f"""\
+{addresses(stack_dir)}
+Next:       {activate and f"{activate} && "}{install}
+            {move}
+Stop:       {stop} (keeps the data)"""

@@ -1,0 +1,119 @@
+"""`tiering up --foreground`: restart the processes of a running stack when they die (decision 72).
+
+A restart is `tiering up` in a child process: the same steps as after a reboot, and a failure there stops only what that
+child has started. Servers that an operator has stopped stay down.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from deployments import bringup
+from deployments.interrupts import SIGNALS
+from deployments.restart import keep_running, log_to_stderr
+from tiering.embedded import Stack
+from tiering.embedded.errors import StackError
+from tiering.embedded.expected import open_expected, read_status
+from tiering.embedded.processes import Process, read_start
+from tiering.launch import command_of
+
+POLL_SECONDS, SIGNAL_POLL_SECONDS = 2.0, 0.2
+RESTART_DELAYS = (1.0, 300.0)
+
+
+def claim(stack_dir: Path) -> None:
+    """Record this process as the stack's supervisor, so that `tiering down` ends it.
+
+    Raises:
+        StackError: the stack has one already.
+    """
+    state = Stack(stack_dir).state
+    with state.locked(bringup.PLATFORM_LOCK), state.locked():
+        if other := state.supervisor():
+            cause = f"`tiering up --foreground` is already running, as process {other.pid}"
+            raise StackError("supervise", str(state.directory), cause, "Stop it with `tiering down`.")
+        state.record_supervisor(Process(os.getpid(), read_start(os.getpid()) or ""))
+
+
+class Supervisor:
+    """Supervises the stack in a directory, with the working directory as the project."""
+
+    def __init__(self, stack_dir: Path) -> None:
+        self._directory = stack_dir.resolve()
+        self._is_stopping = False
+        self._reported: list[str] = []
+
+    def run(self) -> None:
+        """Restart what dies until SIGTERM, SIGINT or SIGHUP; then stop the whole stack."""
+        for number in SIGNALS:
+            signal.signal(number, self._request_stop)
+        log_to_stderr(f"supervising {self._directory}")
+        keep_running(self._restart_and_watch, self._wait, delays=RESTART_DELAYS)
+        log_to_stderr("stopping")
+        bringup.down(self._directory)
+        log_to_stderr("stopped")
+
+    def _request_stop(self, number: int, frame: object) -> None:
+        self._is_stopping = True
+
+    def _wait(self, seconds: float) -> bool:
+        """Sleep, and return whether a stop was requested. Reaps orphans, whose parent this process becomes."""
+        deadline = time.monotonic() + seconds
+        while not self._is_stopping and time.monotonic() < deadline:
+            time.sleep(SIGNAL_POLL_SECONDS)
+        with contextlib.suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+        return self._is_stopping
+
+    def _restart_and_watch(self) -> str:
+        """Start what is down, and wait until something else is; return the reason for the next restart."""
+        try:
+            for words in self._plan_restart(self._find_down()):
+                if code := self._run_command(words):
+                    return f"`tiering {' '.join(words)}` exited with {code}"
+            while not self._wait(POLL_SECONDS):
+                if self._plan_restart(down := self._find_down()):
+                    return f"down: {', '.join(down)}"
+        except (StackError, OSError) as exc:  # such as a full disk
+            return f"the stack cannot be inspected: {exc}"
+        return "stopping"
+
+    def _find_down(self) -> list[str]:
+        """List the processes that should be running and are not; none while a command is starting or stopping any."""
+        stack = open_expected(self._directory)
+        if stack.state.is_locked():
+            return []
+        paused = stack.state.paused()
+        down = [name for name, process in read_status(stack).items() if process is None and name not in paused]
+        return [] if down and stack.state.is_locked() else down
+
+    def _plan_restart(self, down: list[str]) -> list[list[str]]:
+        """Choose the commands that start these processes."""
+        if not down:
+            return []
+        stack = open_expected(self._directory)
+        if not (paused := stack.state.paused()):
+            return [["up"]]
+        # `up` would start the stopped servers too, perhaps in the middle of their recovery.
+        servers = [name for name in down if name in stack.servers()]
+        waiting = [name for name in down if name not in servers]
+        if waiting and waiting != self._reported:
+            log_to_stderr(f"not restarting {', '.join(waiting)} until `tiering stack start` starts {', '.join(paused)}")
+        self._reported = waiting
+        return [["stack", "start", name] for name in servers]
+
+    def _run_command(self, words: Sequence[str]) -> int:
+        """Run a `tiering` command and return its exit code. Its own waits are bounded, and a stop interrupts it."""
+        command = command_of("tiering.cli", *words, "--dir", str(self._directory))
+        with subprocess.Popen(command, stdin=subprocess.DEVNULL) as child:
+            while child.poll() is None and not self._is_stopping:
+                time.sleep(SIGNAL_POLL_SECONDS)
+            child.terminate()
+        return child.returncode

@@ -1,0 +1,181 @@
+"""A whole installation with nobody watching: a power cut, blocked moves, dead processes, and what crashes leave."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from deployments import bringup
+from deployments.runs import reconcile
+from deployments.runtime.lost_runs import SILENCE_MAX, LostRuns
+from tests.deployments.shared_server import add_run
+from tests.faults.power_cuts import TO_COLD, TO_WARM, installed
+from tiering.embedded.processes import Command, is_running, spawn, stop
+from tiering.launch import command_of
+
+
+@pytest.fixture(scope="module")
+def site():
+    with installed() as site:
+        yield site
+
+
+@contextmanager
+def blocked_commits(site):
+    """Let moves copy their units, and wait before they commit."""
+    with site.stack.postgres.connect("trading") as connection, connection.cursor() as cursor:
+        cursor.execute("BEGIN; LOCK TABLE tiering.unit IN SHARE MODE")
+        yield
+
+
+def active_slots(site, name):
+    return site.api.find("/deployments/name", name)["global_concurrency_limit"]["active_slots"]
+
+
+def test_after_a_power_cut_in_a_move_up_is_all_it_takes(site):
+    site.add_old_days(1)
+    with blocked_commits(site):
+        run = site.submit(TO_WARM)
+        site.wait_until(lambda: site.sql("SELECT FROM tiering.move WHERE state = 'VERIFIED'"), "a verified copy")
+        site.cut_power()
+    assert "`tiering up`" in site.tiering("status", "--check", code=1).stderr
+    site.tiering("up")
+    assert site.state(run)["type"] == "CRASHED"
+    move = site.submit(TO_WARM)
+    site.back_up()
+    site.complete(move)
+    site.check_data()
+    site.check_leftovers()
+
+
+@pytest.mark.slow
+def test_a_backup_runs_while_blocked_moves_fill_the_worker(site):
+    places, deployment = os.cpu_count() or 1, site.api.find("/deployments/name", TO_COLD)
+    path = f"/deployments/{deployment['id']}"
+    site.api.request("PATCH", path, {"concurrency_limit": places + 1})
+    with site.stack.postgres.connect("trading") as connection, connection.cursor() as cursor:
+        cursor.execute("BEGIN; LOCK TABLE tiering.move IN ACCESS EXCLUSIVE MODE")
+        moves = [site.submit(TO_COLD) for _ in range(places + 1)]
+        site.wait_until(lambda: [site.state(run)["type"] for run in moves].count("RUNNING") == places, "a full worker")
+        site.back_up()
+        assert sorted(site.state(run)["type"] for run in moves) == [*["RUNNING"] * places, "SCHEDULED"]
+    for run in moves:
+        site.complete(run)
+    site.api.request("PATCH", path, {"concurrency_limit": 1})
+    site.check_data()
+
+
+@pytest.mark.slow
+def test_runs_of_different_flows_on_one_dataset_need_no_other_lock_than_the_lease(site):
+    site.add_old_days()
+    site.complete(site.submit(TO_WARM))
+    site.add_old_days()
+    for run in [site.submit(TO_WARM), site.submit(TO_COLD), site.submit("expire/telemetry")]:
+        site.complete(run)
+    site.check_data()
+
+
+@pytest.mark.slow
+def test_silent_runs_and_leaked_slots_are_cleared_at_the_second_check(site):
+    sweep, compact = (site.api.find("/deployments/name", name) for name in ("sweep/all", "compact/all"))
+    lost = [add_run(site.api, sweep, state) for state in ("RUNNING", "CANCELLING")]
+    beating = add_run(site.api, site.api.find("/deployments/name", "reconcile/all"), "RUNNING")
+    later = datetime.now(UTC) + SILENCE_MAX + timedelta(seconds=1)
+    beat = {"event": "prefect.flow-run.heartbeat", "resource": {"prefect.resource.id": f"prefect.flow-run.{beating}"}}
+    site.api.request("POST", "/events", [beat | {"id": beating, "occurred": later.isoformat()}])
+    stored = {"filter": {"id": {"id": [beating]}, "occurred": {"until": (later + SILENCE_MAX).isoformat()}}}
+    site.wait_until(lambda: site.api.request("POST", "/events/filter", stored)["events"], "the heartbeat to be stored")
+    limit = f"/v2/concurrency_limits/{compact['global_concurrency_limit']['id']}"
+    site.api.request("PATCH", limit, {"active_slots": 1})
+
+    checker = LostRuns()
+    assert list(checker.check(site.api, later)) == []
+    assert len(list(checker.check(site.api, later))) == 3
+    assert [site.state(run)["type"] for run in (*lost, beating)] == ["CRASHED", "CRASHED", "RUNNING"]
+    assert active_slots(site, "compact/all") == active_slots(site, "sweep/all") == 0
+
+    site.api.request("PATCH", limit, {"active_slots": 1})
+    paused = add_run(site.api, sweep, "PAUSED")
+    assert reconcile(site.api, "local") == 2
+    assert (site.state(paused)["type"], active_slots(site, "compact/all")) == ("CRASHED", 0)
+
+
+@pytest.mark.slow
+def test_links_open_the_ui_that_the_printed_address_opens(site):
+    assert f"PREFECT_UI_URL={bringup.ui_url(site.stack.directory)}/v2\n" in (site.directory / ".env").read_text()
+
+
+@contextmanager
+def supervised(site):
+    log = site.directory / "supervisor.log"
+    log.unlink(missing_ok=True)
+    command = command_of("tiering.cli", "up", "--foreground")
+    supervisor = spawn(Command("supervisor", command, log, site.environment, site.directory))
+    try:
+        site.wait_until(lambda: "supervising" in log.read_text() or not is_running(supervisor), "the supervisor")
+        assert is_running(supervisor), log.read_text()
+        yield supervisor, log
+    finally:
+        stop(supervisor, signal.SIGTERM, 60)
+
+
+def kill_and_await_restart(site, *names):
+    state = site.stack.state
+    killed = {name: state.process(name) for name in names}
+    for process in killed.values():
+        os.kill(process.pid, signal.SIGKILL)
+
+    def is_back(name):
+        return state.process(name) != killed[name] and is_running(state.process(name))
+
+    site.wait_until(lambda: all(map(is_back, names)) and not state.is_locked(), f"new processes for {names}")
+
+
+@pytest.mark.slow
+def test_the_supervisor_restarts_what_dies_but_not_what_was_stopped(site):
+    with supervised(site) as (supervisor, log):
+        assert "already running" in site.tiering("up", "--foreground", code=1).stderr
+        kill_and_await_restart(site, "postgres", bringup.BACKUP_WORKER, bringup.FORK_SERVER)
+        site.tiering("status", "--check")
+
+        site.tiering("stack", "stop", "s3")
+        kill_and_await_restart(site, "postgres")
+        os.kill(site.stack.state.process(bringup.WORKER).pid, signal.SIGKILL)
+        site.wait_until(lambda: f"not restarting {bringup.WORKER}" in log.read_text(), "the supervisor to wait")
+        assert site.stack.state.process("s3") is None
+        site.tiering("stack", "start", "s3")
+        site.wait_until(lambda: is_running(site.stack.state.process(bringup.WORKER)), "the worker")
+        site.add_old_days(1)
+        site.complete(site.submit(TO_WARM))
+
+        processes = list(site.stack.state.processes().values())
+        site.tiering("down")
+        assert not any(map(is_running, [supervisor, *processes]))
+    assert log.read_text().endswith("stopped\n")
+    rows = json.loads(site.tiering("status", "--check", "--json", code=1).stdout)["servers"]
+    assert {row["server"] for row in rows} == {"postgres", "s3", bringup.SERVER, bringup.FORK_SERVER, *bringup.WORKERS}
+
+
+@pytest.mark.slow
+def test_the_supervisor_backs_off_while_a_restart_fails_and_stops_all_on_sigterm(site):
+    policy = site.directory / "deployments" / "policies.yaml"
+    text = policy.read_text()
+    with supervised(site) as (supervisor, log):
+        postgres = site.stack.state.process("postgres")
+        policy.write_text("datasets: [")
+        os.kill(site.stack.state.process(bringup.WORKER).pid, signal.SIGKILL)
+        site.wait_until(lambda: "; restarting in 8 s" in log.read_text(), "two failed restarts")
+        assert is_running(postgres)
+        policy.write_text(text)
+        site.wait_until(lambda: is_running(site.stack.state.process(bringup.WORKER)), "the worker")
+        processes = list(site.stack.state.processes().values())
+        os.kill(supervisor.pid, signal.SIGTERM)
+        site.wait_until(lambda: not is_running(supervisor), "the supervisor to exit")
+        assert not any(map(is_running, processes))
+    assert "database system is shut down" in (site.stack.directory / "logs" / "postgres.log").read_text()
+    site.tiering("up")

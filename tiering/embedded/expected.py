@@ -1,0 +1,22 @@
+"""Compare a stack with what the last `tiering up` ran in it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tiering.embedded.processes import Process
+from tiering.embedded.stack import SERVICES, Stack
+from tiering.embedded.state import State
+
+
+def open_expected(directory: Path) -> Stack:
+    """Open a stack without the services that were external at the last `tiering up`."""
+    state = State(directory.resolve())
+    expected = state.expected()
+    return Stack(directory, [name for name in SERVICES if name in expected or not expected])
+
+
+def read_status(stack: Stack) -> dict[str, Process | None]:
+    """Like `Stack.status`, but list Prefect's processes even if they were stopped, and so are no longer recorded."""
+    status = stack.status()
+    return status | dict.fromkeys(sorted(stack.state.expected() - {*SERVICES, *status}))
