@@ -41,10 +41,11 @@ def test_after_a_power_cut_in_a_move_up_is_all_it_takes(site):
     site.add_old_days(1)
     with blocked_commits(site):
         run = site.submit(TO_WARM)
-        site.wait_until(lambda: site.sql("SELECT FROM tiering.move WHERE state = 'VERIFIED'"), "a verified copy")
+        site.wait_until(lambda: site.sql("SELECT 1 FROM tiering.move WHERE state = 'VERIFIED'"), "a verified copy")
         site.cut_power()
-    assert "`tiering up`" in site.tiering("status", "--check", code=1).stderr
-    site.tiering("up")
+    checked = site.tiering("status", "--check")
+    assert (checked.code, "`tiering up`" in checked.err) == (1, True)
+    site.run("up")
     assert site.state(run)["type"] == "CRASHED"
     move = site.submit(TO_WARM)
     site.back_up()
@@ -139,25 +140,25 @@ def kill_and_await_restart(site, *names):
 @pytest.mark.slow
 def test_the_supervisor_restarts_what_dies_but_not_what_was_stopped(site):
     with supervised(site) as (supervisor, log):
-        assert "already running" in site.tiering("up", "--foreground", code=1).stderr
+        assert "already running" in site.run("up", "--foreground", code=1).stderr
         kill_and_await_restart(site, "postgres", bringup.BACKUP_WORKER, bringup.FORK_SERVER)
-        site.tiering("status", "--check")
+        site.run("status", "--check")
 
-        site.tiering("stack", "stop", "s3")
+        site.run("stack", "stop", "s3")
         kill_and_await_restart(site, "postgres")
         os.kill(site.stack.state.process(bringup.WORKER).pid, signal.SIGKILL)
         site.wait_until(lambda: f"not restarting {bringup.WORKER}" in log.read_text(), "the supervisor to wait")
         assert site.stack.state.process("s3") is None
-        site.tiering("stack", "start", "s3")
+        site.run("stack", "start", "s3")
         site.wait_until(lambda: is_running(site.stack.state.process(bringup.WORKER)), "the worker")
         site.add_old_days(1)
         site.complete(site.submit(TO_WARM))
 
         processes = list(site.stack.state.processes().values())
-        site.tiering("down")
+        site.run("down")
         assert not any(map(is_running, [supervisor, *processes]))
     assert log.read_text().endswith("stopped\n")
-    rows = json.loads(site.tiering("status", "--check", "--json", code=1).stdout)["servers"]
+    rows = json.loads(site.run("status", "--check", "--json", code=1).stdout)["servers"]
     assert {row["server"] for row in rows} == {"postgres", "s3", bringup.SERVER, bringup.FORK_SERVER, *bringup.WORKERS}
 
 
@@ -178,4 +179,4 @@ def test_the_supervisor_backs_off_while_a_restart_fails_and_stops_all_on_sigterm
         site.wait_until(lambda: not is_running(supervisor), "the supervisor to exit")
         assert not any(map(is_running, processes))
     assert "database system is shut down" in (site.stack.directory / "logs" / "postgres.log").read_text()
-    site.tiering("up")
+    site.run("up")

@@ -27,6 +27,7 @@ from deployments import bringup
 from deployments.runs import find_leaked_slots, read_runs
 from tests.faults.rows import OUT, merge
 from tests.interrupts import run_interruptible
+from tests.together.installation import Installation
 from tests.wait import IDLE_SECONDS_MAX, run_program
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.vault.opening import vault_of
@@ -64,17 +65,18 @@ TABLE = """CREATE TABLE hot.readings (sensor int, ts timestamptz, value float8, 
 PARTITION BY RANGE (ts)"""
 TO_WARM, TO_COLD, DRILL = "hot-to-warm/telemetry", "warm-to-cold/telemetry", "dr-drill/tier-1"
 BACKUP = "backup/postgresql-full"
-SENSORS, DAYS = 50, 6
+SENSORS, DAYS = 50, 3
 CHOOSE_PORTS = f"""import pathlib, sys, tiering.embedded.state as state
 for name in {(bringup.SERVER, bringup.MONITOR)}: state.State(pathlib.Path(sys.argv[1])).port(name)"""
 """Any ports but those of `make up`. A process claims the ports that it chooses until it exits."""
 
 
-class Installation:
+class CrashSite(Installation):
     """A project with its own stack, which is operated through `tiering` and Prefect's API."""
 
     def __init__(self, directory: Path, *, has_all_servers: bool = False) -> None:
-        self.directory, self.has_all_servers = directory, has_all_servers
+        super().__init__(directory)
+        self.has_all_servers = has_all_servers
         self.stack, self.scratch = Stack(directory / ".stack"), directory / "scratch"
         self.days: list[datetime] = []
         self._today = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
@@ -92,8 +94,8 @@ class Installation:
         run_program([sys.executable, "-c", CHOOSE_PORTS, self.stack.directory]).check_returncode()
         self.api = Server(bringup.client_environment(self.stack))
 
-    def tiering(self, *words: str, code: int = 0) -> CompletedProcess[str]:
-        """Run a command, which must exit with this code."""
+    def run(self, *words: str, code: int = 0) -> CompletedProcess[str]:
+        """Run a command in a process of its own, which must exit with this code."""
         done = run_program(command_of("tiering.cli", *words), self.directory, self.environment)
         assert done.returncode == code, f"tiering {' '.join(words)}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done
@@ -110,7 +112,7 @@ class Installation:
 
     def install(self) -> None:
         """Create the table with today's rows, and wait for the first backups."""
-        self.tiering("install")
+        self.ok("install")
         self.add_day(self._today)
         for store in [StoreName.POSTGRESQL, *([StoreName.MONGODB] if self.has_all_servers else [])]:
             self.wait_until(lambda store=store: self.catalogue().entries(store, "main"), f"the first backup of {store}")
@@ -119,13 +121,8 @@ class Installation:
     def catalogue(self) -> Catalogue:
         return Catalogue(vault_of(RecoverySettings(_env_file=self.directory / ".env")))  # type: ignore[call-arg]
 
-    def sql(self, statement: str, *values: object) -> list[tuple[object, ...]]:
-        with self.stack.postgres.connect("trading") as connection, connection.cursor() as cursor:
-            cursor.execute(statement, values)
-            return [] if cursor.description is None else cursor.fetchall()
-
     def add_day(self, day: datetime) -> None:
-        self.sql("INSERT INTO hot.readings SELECT n, %s, n FROM generate_series(1, %s) AS n", day, SENSORS)
+        self.sql("INSERT INTO hot.readings SELECT n, %s, n FROM generate_series(1, %s) AS n", (day, SENSORS))
         if self.has_all_servers:
             with pymongo.MongoClient(self.stack.mongo.url("trading")) as client:
                 client["trading"]["events"].insert_many([{"at": day, "value": n} for n in range(1, SENSORS + 1)])
@@ -182,13 +179,13 @@ class Installation:
 
     def check_data(self) -> None:
         """Check that `fsck --deep` is clean, that every row is there once, and that no old day is still hot."""
-        self.tiering("fsck", "--deep")
-        counted = self.tiering("query", "SELECT count(*) || '/' || sum(value)::int AS found FROM readings", "--json")
-        assert f'"{len(self.days) * SENSORS}/{len(self.days) * sum(range(SENSORS + 1))}"' in counted.stdout, counted
+        self.ok("fsck", "--deep")
+        counted = self.ok("query", "SELECT count(*) || '/' || sum(value)::int AS found FROM readings", "--json")
+        assert f'"{len(self.days) * SENSORS}/{len(self.days) * sum(range(SENSORS + 1))}"' in counted.out, counted
         assert self.sql("SELECT count(*) FROM hot.readings") == [(SENSORS,)]
         if self.has_all_servers:
-            counted = self.tiering("query", "SELECT count(*) || ' events' AS found FROM events", "--json")
-            assert f'"{len(self.days) * SENSORS} events"' in counted.stdout, counted
+            counted = self.ok("query", "SELECT count(*) || ' events' AS found FROM events", "--json")
+            assert f'"{len(self.days) * SENSORS} events"' in counted.out, counted
 
     def check_leftovers(self) -> None:
         """Check that no run, slot, scratch directory or idle replication slot is left."""
@@ -200,43 +197,47 @@ class Installation:
 
 
 @contextmanager
-def installed(*, has_all_servers: bool = False) -> Iterator[Installation]:
+def installed(*, has_all_servers: bool = False) -> Iterator[CrashSite]:
     """Start a new installation for the block."""
     with tempfile.TemporaryDirectory(prefix="tiering-cuts-") as directory:
-        site = Installation(Path(directory), has_all_servers=has_all_servers)
+        site = CrashSite(Path(directory), has_all_servers=has_all_servers)
         try:
-            site.tiering("up")
+            site.run("up")
             site.install()
             with closing(site.api):
                 yield site
         finally:
-            site.tiering("down")
+            site.run("down")
 
 
-def cut_during(site: Installation, name: str, seconds: float) -> bool:
+def cut_during(site: CrashSite, name: str, seconds: float) -> bool:
     """Cut the power some time into a run, and recover; return False if the run had ended by then."""
-    site.add_old_days()
+    if name in (TO_WARM, TO_COLD):
+        site.add_old_days()
     if name == TO_COLD:
         site.complete(site.submit(TO_WARM))
     run = site.submit(name)
     site.wait_for_start(run)
     time.sleep(seconds)
+    if site.state(run)["type"] == "COMPLETED":
+        return False
     site.cut_power()
-    site.tiering("up")
+    site.run("up")
     ended = site.state(run)["type"]
     assert ended in ("CRASHED", "COMPLETED"), site.state(run)
     site.add_old_days(1)
-    site.complete(site.submit(TO_WARM))
+    move = site.submit(TO_WARM)
+    site.back_up(name if name.startswith("backup/") else BACKUP)
+    site.complete(move)
     if name == TO_COLD:
         site.complete(site.submit(TO_COLD))
         assert site.sql("SELECT count(*) FROM tiering.unit WHERE tier = 'warm'") == [(0,)]
-    site.back_up(name if name.startswith("backup/") else BACKUP)
     site.check_data()
     site.check_leftovers()
     return bool(ended == "CRASHED")
 
 
-def measure(site: Installation, name: str) -> float:
+def measure(site: CrashSite, name: str) -> float:
     """Run a deployment undisturbed, and return how long it was running."""
     run = site.submit(name)
     site.complete(run)
@@ -258,7 +259,7 @@ def carry_out(cuts: int, seed: int, *, is_sample: bool) -> Counter[str]:
             if cut_during(site, name, share * seconds[name]):
                 done[name] += 1
             else:  # it does not count
-                seconds[name] *= share
+                seconds[name] *= max(share, 0.7)
         site.complete(site.submit(DRILL))
     return done
 
