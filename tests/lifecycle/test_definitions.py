@@ -238,6 +238,21 @@ def test_a_ledger_without_definitions_gets_them_from_the_evidence(any_shop):
     assert shop.sql("SELECT count(*) FROM tiering.dataset_definition", database="warm") == [(4,)]
 
 
+@slow
+def test_a_read_only_session_checks_a_ledger_that_it_cannot_migrate(shop):
+    shop.move("events", *TO_COLD)
+    shop.sql("DROP TABLE tiering.dataset_definition; UPDATE tiering.schema_version SET version_num = '4'")
+    [(database,)] = shop.sql("SELECT current_database()")
+    shop.sql(f"ALTER DATABASE {database} SET default_transaction_read_only = on")
+    shop.assert_same_answer("events")
+    assert len(read_with_client(shop, "events", *JANUARY)) == 2000
+    shop.set_policy(EDITS["`time_column: at`"])
+    assert_refused(shop, "`time_column: at`", ("query", "SELECT count(*) FROM events"))
+    with pytest.raises(errors.PolicyError, match="moved with"):
+        read_with_client(shop, "events", *JANUARY)
+    assert shop.sql("SELECT to_regclass('tiering.dataset_definition')") == [(None,)]
+
+
 COLLECTION = """
 web: {hot_to_warm: 3mo, warm_to_cold: 1y, retention: 10y}
 sweep: {undo_window: 1d, grace: 1d}
