@@ -23,5 +23,6 @@ def sweep(at: AwareDatetime | None = None, dry_run: bool = False) -> FlowResult:
     """
     swept = sweep_copies(run_now(at), owner(), dry_run)
     report.show_swept(runtime.flow_run.flow_name, swept, dry_run)
-    summary = f"{plural(len(swept), 'copy', 'copies')} {'to delete' if dry_run else 'deleted'}"
-    return conclude_run(FlowResult(summary, len(swept)))
+    count = sum(not item.is_kept for item in swept)
+    summary = f"{plural(count, 'copy', 'copies')} {'to delete' if dry_run else 'deleted'}"
+    return conclude_run(FlowResult(summary, count))
