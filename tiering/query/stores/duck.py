@@ -6,6 +6,7 @@ DuckDB only serves queries. Moves use the lossless codecs in `stores/postgres/co
 from __future__ import annotations
 
 import functools
+import hashlib
 import importlib.util
 import json
 import re
@@ -144,9 +145,10 @@ def allow(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> None:
 
 
 def hash_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> dict[str, str]:
-    """Download lake files, and return the SHA-256 of each."""
+    """Return the SHA-256 of small lake files. DuckDB caches them, so a scan then needs no further request."""
     with mapped("read", "lake files"):
-        return dict(connection.execute("SELECT filename, sha256(content) FROM read_blob($1)", [list(files)]).fetchall())
+        contents = connection.execute("SELECT filename, content FROM read_blob($1)", [list(files)]).fetchall()
+    return {name: hashlib.sha256(content).hexdigest() for name, content in contents}
 
 
 def lock(connection: duckdb.DuckDBPyConnection) -> None:
