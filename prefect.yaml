@@ -399,9 +399,9 @@ deployments:
     description: Recovers stores to a point in time; waits for approval in the UI before it writes.
     tags: [tiering, recovery]
     entrypoint: flows.drill.recover
-    parameters: {to: latest, into: {}, timeline: null}
+    parameters: {to: latest, into: {}, timeline: null, incident: complete_outage, cluster: '', stores: null, check: null, directory: recovered}
     work_pool: *work_pool
-    concurrency_limit: *one_at_a_time
+    concurrency_limit: null
     schedules: []
 
   - name: tier-1
@@ -449,7 +449,7 @@ deployments:
     entrypoint: flows.regions.failover
     parameters: {to: us-west-2}
     work_pool: *work_pool
-    concurrency_limit: *one_at_a_time
+    concurrency_limit: null
     schedules: []
 
   - name: on-demand
@@ -458,7 +458,7 @@ deployments:
     entrypoint: flows.regions.failback
     parameters: {}
     work_pool: *work_pool
-    concurrency_limit: *one_at_a_time
+    concurrency_limit: null
     schedules: []
 
   - name: monthly
@@ -653,13 +653,13 @@ generated:
   flows.backup.backup/lake-full: 169775 7ebddf 27b4b5 dda446 809c68 f911b0
   flows.backup.backup_retention/all: 79ef44 8e8167 054430 dda446 809c68 373126
   flows.backup.log_gaps/all: 962408 a84cd4 9bff0c dda446 809c68 c18bd3
-  flows.drill.recover/on-demand: ab6304 886549 a94ee3 dda446 809c68 4f53cd
+  flows.drill.recover/on-demand: ab6304 886549 8aa589 dda446 74234e 4f53cd
   flows.drill.dr_drill/tier-1: 522aae 344dd5 8e3e35 dda446 809c68 ca9715
   flows.drill.dr_drill/tier-2: c7e665 344dd5 225a2a dda446 809c68 12b844
   flows.drill.dr_drill/tier-3: 772308 344dd5 85dcc0 dda446 809c68 1f841c
   flows.regions.replication/all: 4f0c44 228ec8 44136f dda446 809c68 4f53cd
-  flows.regions.failover/on-demand: 0e07f9 fedb39 53dd7a dda446 809c68 4f53cd
-  flows.regions.failback/on-demand: de3db8 fedb39 44136f dda446 809c68 4f53cd
+  flows.regions.failover/on-demand: 0e07f9 fedb39 53dd7a dda446 74234e 4f53cd
+  flows.regions.failback/on-demand: de3db8 fedb39 44136f dda446 74234e 4f53cd
   flows.regions.region_drill/monthly: 26eb49 007ab0 9bff0c dda446 809c68 8b1257
   flows.scaling.autoscale/redis: 973b6c a6fff1 f402da dda446 809c68 4f53cd
   flows.scaling.autoscale/postgresql: 524d29 f894ba 80e14e dda446 809c68 4f53cd

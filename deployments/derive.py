@@ -175,7 +175,7 @@ def _describe(deployment: Deployment, pool: str) -> Entry:
         "entrypoint": deployment.entrypoint,
         "parameters": dict(deployment.parameters),
         "work_pool": {"name": pool, "job_variables": {"env": dict(ENVIRONMENT)}},
-        "concurrency_limit": dict(ONE_AT_A_TIME),
+        "concurrency_limit": None if deployment.pauses else dict(ONE_AT_A_TIME),
         "schedules": [] if deployment.obstacle else [describe_schedule(one) for one in deployment.schedules],
     }
 

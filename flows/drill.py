@@ -1,23 +1,25 @@
 """The disaster recovery flows: a drill, and a real recovery.
 
 A drill ends as **Failed** if it finds a defect or misses an objective; its report, evidence and notifications are
-produced either way. A recovery waits for approval before it overwrites anything.
+produced either way. A recovery waits for approval before it writes. Both have a task for each store and stage.
 """
 
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from typing import cast
 
 from prefect import State, flow, get_run_logger, runtime
-from prefect.states import Cancelled, Completed, Failed
+from prefect.states import Cancelled
 from prefect.utilities.annotations import quote
 from pydantic import AwareDatetime
 
-from flows.runs import completed, failed, inherits_parameters, run_now
+from flows.runs import completed, failed, inherits_parameters, owner, run_now
 from tasks import drill as tasks
 from tasks.outcomes import result_of
 from tasks.stages import after, checked, resources, results_of
-from tiering.model.recovery import DrillPlan, DrillReport, Incident, Pick, RecoveryPoint
+from tiering.model.backup import StoreName
+from tiering.model.recovery import DrillPlan, DrillReport, Incident, Pick, RecoveryOutcome, RecoveryPoint
 
 APPROVAL_SECONDS = 4 * 3600
 
@@ -96,25 +98,80 @@ def conclude(measured: State[DrillReport]) -> DrillReport:
     return completed(report, title) if report.passed else failed(report, body)
 
 
-@flow(name="recover", flow_run_name="recover to {to}")
-def recover(to: str, into: dict[str, str], timeline: int | None = None, cluster: str = "") -> State[None]:
-    """Recover stores to a point in time. The run pauses for approval in the Prefect UI before it writes anything.
+@inherits_parameters
+@flow(name="recover", flow_run_name="recover from {incident} to {to}")
+def recover(
+    to: str = "latest",
+    into: dict[str, str] | None = None,
+    timeline: int | None = None,
+    cluster: str = "",
+    incident: Incident = Incident.COMPLETE_OUTAGE,
+    stores: list[StoreName] | None = None,
+    check: str | None = None,
+    directory: str = "recovered",
+) -> RecoveryOutcome | None:
+    """Recover stores to a point in time. The run shows its plan and pauses for approval before it writes anything.
 
     Args:
         to: the recovery target: a time with time zone, or `latest`.
-        into: each store's destination: `{"postgresql": DIRECTORY, "mongodb": URL, "lake": "in-place"}`. Write
-            `env:NAME` to read a URL from the worker's environment, which keeps its password out of the parameters.
-        timeline: the PostgreSQL timeline to follow; default: the one that the primary was on at the target.
+        into: optional destinations of your own, such as `{"postgresql": DIRECTORY, "mongodb": "env:NEW_MONGO_URL"}`.
+            Only these stores and `stores` are then restored. `env:NAME` reads a URL from the worker's environment.
+        timeline: the PostgreSQL timeline to follow. Default: the one that the primary was on at the target.
         cluster: the PostgreSQL cluster from `tiering backups`, if there are several.
+        incident: what has happened. complete_outage restores everything except servers that still have their data,
+            and partial_outage only what is down or empty. data_corruption also overwrites MongoDB and Redis, and needs
+            `to` or `check`. performance_degradation makes a copy of PostgreSQL to read from.
+        stores: restore exactly these stores, even over a server that has data. Default: chosen by the incident.
+        check: for data_corruption, a PostgreSQL SELECT that returns only wrong rows. The target is then the last time
+            at which it returned none.
+        directory: where on the worker PostgreSQL and files are restored, each time in a new subdirectory.
     """
-    plan = tasks.plan_recovery(to, into, timeline, cluster)
-    answer = tasks.request_approval(plan, APPROVAL_SECONDS)
-    if not answer.approve or answer.confirm != plan.phrase:
-        return Cancelled(message=f"not approved: nothing was written. To approve, write {plan.phrase!r}.")
-    recovered = tasks.recover(to, into, plan, answer.approved_by or "somebody", return_state=True)
-    outcome = result_of(recovered)
+    if problem := _describe_conflict(incident, to, check):
+        return failed(None, problem)
+    place = f"{directory}/{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    chosen = tasks.choose_destinations(incident, stores or [], into or {}, place, return_state=True)
+    destinations, previous = result_of(chosen), after(chosen)
+    if not destinations.into:
+        return completed(None, "no store is down or empty; to restore one anyway, name it in `stores`", "Skipped")
+    if check:
+        searched = tasks.find_last_good_time(check, wait_for=previous, return_state=True)
+        if (target := result_of(searched)) is None:
+            return completed(None, "`check` returns no rows at the latest recovery point", "Skipped")
+        to, previous = target, after(searched)
+    planned = tasks.plan_recovery(to, quote(destinations), timeline, cluster, wait_for=previous, return_state=True)
+    plan = result_of(planned)
+    if not (approved_by := tasks.request_approval(plan, APPROVAL_SECONDS)):
+        return cast(None, not_approved())
+    with resources():
+        begun = tasks.begin_recovery(
+            quote(destinations.into), quote(plan), approved_by, owner(), wait_for=after(planned), return_state=True
+        )
+        restored = [
+            checked(tasks.recover_source(source, wait_for=after(begun), return_state=True))
+            for source in result_of(begun)
+        ]
+        finished = tasks.finish_recovery(quote(plan.at), approved_by, wait_for=after(*restored), return_state=True)
+    outcome = result_of(finished)
     tasks.show_recovery(plan, outcome.recovered, outcome.remarks)
-    title = f"Recovered to {to}, approved by {answer.approved_by}"
-    body = "\n".join([*(one.text for one in outcome.recovered), *outcome.remarks])
-    tasks.send_notification(title, body, recovered.is_completed(), wait_for=[outcome], return_state=True)
-    return Failed(message=recovered.message) if recovered.is_failed() else Completed(message=title)
+    problems = "; ".join(recovered.text for recovered in outcome.recovered if not recovered.is_good)
+    if outcome.reconciled and outcome.reconciled.losses:
+        problems = f"restored, but rows are lost: {outcome.reconciled.summary}"
+    title = f"{'FAILED to recover' if problems else 'Recovered'} to {plan.moment}, approved by {approved_by}"
+    body = "\n".join([*(recovered.text for recovered in outcome.recovered), *outcome.remarks, *destinations.warnings])
+    tasks.send_notification(title, body, not problems, wait_for=after(finished), return_state=True)
+    get_run_logger().info(body)
+    return failed(outcome, problems) if problems else completed(outcome, title)
+
+
+def _describe_conflict(incident: Incident, to: str, check: str | None) -> str:
+    """Return why the parameters of a recovery contradict each other; "" if they do not."""
+    if check and (incident is not Incident.DATA_CORRUPTION or to != "latest"):
+        return "`check` finds the target of a data_corruption: choose that incident, and leave `to` at latest"
+    if incident is Incident.DATA_CORRUPTION and to == "latest" and not check:
+        return "the latest point has the corruption too: set `to` to a time before it, or give a `check` that finds it"
+    return ""
+
+
+def not_approved() -> State[None]:
+    """End a flow's run as Cancelled, because its plan was not approved."""
+    return Cancelled(message="not approved: nothing was changed")

@@ -6,50 +6,56 @@ without Prefect, whose own database may be in the lost region.
 
 from __future__ import annotations
 
+from typing import cast
+
 from prefect import State, flow
-from prefect.states import Cancelled, Completed, Failed
+from prefect.utilities.annotations import quote
 from pydantic import AwareDatetime
 
-from flows.drill import APPROVAL_SECONDS, attempt_began_at, conclude
-from flows.runs import completed, inherits_parameters
+from flows.drill import APPROVAL_SECONDS, attempt_began_at, conclude, not_approved
+from flows.runs import completed, failed, inherits_parameters, name_run, owner
 from tasks import regions as tasks
 from tasks.drill import request_approval
 from tasks.outcomes import result_of
-from tasks.stages import after, checked, resources
+from tasks.stages import after, checked, resources, results_of
 from tiering.model.recovery import DrillReport
+from tiering.model.regions import Picture, Switch, SwitchPlan
 
 ALONE = "there is only one region: nothing to do"
 
 
-@flow(name="replication")
-def replication() -> State[None]:
+@inherits_parameters
+@flow(name="replication", flow_run_name=name_run)
+def replication() -> Picture | None:
     """Show the replication status of every region. The run ends as Failed if anything needs attention.
 
     The monitor polls once a minute, and starts this flow when a replica falls behind or catches up.
     """
     picture = result_of(tasks.check_regions(return_state=True))
     if picture is None:
-        return Completed(name="Skipped", message=ALONE)
+        return completed(None, ALONE, "Skipped")
     tasks.show_picture(picture)
     if picture.problems:
-        return Failed(message="; ".join(picture.problems))
-    return Completed(message=f"{picture.primary} takes writes, and every replica is up to date")
+        return failed(picture, "; ".join(picture.problems))
+    return completed(picture, f"{picture.primary} takes writes, and every replica is up to date")
 
 
+@inherits_parameters
 @flow(name="failover", flow_run_name="fail over to {to}")
-def failover(to: str) -> State[None]:
+def failover(to: str) -> Switch | None:
     """Promote another region to primary. The run pauses for approval in the Prefect UI.
 
     If it is interrupted, run it again: it resumes, and needs no second approval once the old region is fenced.
 
     Args:
-        to: the region to promote.
+        to: the region to promote, as `regions` in the policy file names it.
     """
     return _switch(to)
 
 
-@flow(name="failback")
-def failback() -> State[None]:
+@inherits_parameters
+@flow(name="failback", flow_run_name="fail back to the primary region")
+def failback() -> Switch | None:
     """Switch back to the policy's primary region once its stores are replicas. The run pauses for approval."""
     return _switch(None)
 
@@ -81,18 +87,37 @@ def region_drill(at: AwareDatetime | None = None) -> DrillReport | None:
     return conclude(measured)
 
 
-def _switch(to: str | None) -> State[None]:
-    plan = result_of(tasks.plan_switch(to, return_state=True))
+def _switch(to: str | None) -> Switch | None:
+    planned = tasks.plan_switch(to, return_state=True)
+    plan = result_of(planned)
     if plan is None:
-        return Completed(name="Skipped", message=ALONE)
+        return completed(None, ALONE, "Skipped")
     if plan.refusals:
-        return Failed(message="; ".join(plan.refusals))
-    by, confirm = plan.approved_by, plan.phrase
-    if not by:
-        answer = request_approval(plan, APPROVAL_SECONDS)
-        by, confirm = answer.approved_by or "somebody", answer.confirm
-        if not answer.approve or confirm != plan.phrase:
-            return Cancelled(message=f"not approved: nothing was changed. To approve, write {plan.phrase!r}.")
-    done = tasks.switch(plan.to, by, confirm, is_lossless=plan.is_planned, wait_for=[plan])
-    rest = f"reconciled: {done.reconciled.summary}" if done.reconciled else "run `tiering reconcile` there"
-    return Completed(message=f"{done.to} has replaced {done.old}, approved by {done.approved_by}; {rest}")
+        return failed(None, "; ".join(plan.refusals))
+    approved_by = plan.approved_by or request_approval(plan, APPROVAL_SECONDS)
+    if not approved_by:
+        return cast(None, not_approved())
+    with resources():
+        announced = _promote_region(plan, approved_by, planned)
+        done = result_of(tasks.reconcile(quote(result_of(announced)), wait_for=after(announced), return_state=True))
+    remark = f"reconciled: {done.reconciled.summary}" if done.reconciled else "run `tiering reconcile` there"
+    return completed(done, f"{done.to} has replaced {done.old}, approved by {done.approved_by}; {remark}")
+
+
+def _promote_region(plan: SwitchPlan, approved_by: str, planned: State[SwitchPlan | None]) -> State[Switch]:
+    """Run the steps of an approved failover. An error in one of them is raised before the next starts."""
+    begun = checked(tasks.begin_switch(quote(plan), approved_by, owner(), wait_for=after(planned), return_state=True))
+    fenced = checked(tasks.fence(quote(plan.old), wait_for=after(begun), return_state=True))
+    drained = checked(tasks.drain(wait_for=after(fenced), return_state=True))
+    previous = after(drained)
+    for stores in result_of(begun):
+        if len(stores) == 1:  # it may wait for a person, and only the flow's own thread can be cancelled
+            previous = after(checked(tasks.promote(quote(stores[0]), wait_for=previous, return_state=True)))
+        else:
+            promoted = [tasks.promote.submit(quote(store), wait_for=previous, return_state=False) for store in stores]
+            results_of(promoted)
+            previous = after(*promoted)
+    verified = [
+        checked(tasks.verify(quote(store), wait_for=previous, return_state=True)) for store in result_of(drained)
+    ]
+    return tasks.announce(wait_for=after(*verified), return_state=True)

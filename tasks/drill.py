@@ -2,29 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from prefect import pause_flow_run, task
+from prefect import get_run_logger, pause_flow_run, task
 from prefect.input import RunInput
 from prefect.states import Completed
-from pydantic import create_model
+from pydantic import Field, create_model
 
 from tasks.artifacts import artifact_key, publish_page
 from tasks.options import BOUNDED, ONCE
 from tasks.outcomes import failed_if, is_scheduled, skipped
 from tasks.stages import held, hold
 from tasks.watchdog import watched
-from tiering.model.recovery import Approval, DrillPlan, DrillReport, Incident, RecoveryPoint, StageOutcome
+from tiering.model.backup import StoreName
+from tiering.model.recovery import (
+    Approval,
+    Destinations,
+    DrillPlan,
+    DrillReport,
+    Incident,
+    Recovered,
+    RecoveryOutcome,
+    RecoveryPoint,
+    StageOutcome,
+)
 from tiering.model.text import markdown
 
 if TYPE_CHECKING:
     from tiering.model.regions import SwitchPlan
     from tiering.recovery.drill import RecoveryDrill
-    from tiering.recovery.recover import Outcome, Recovered, RecoveryPlan
+    from tiering.recovery.recover import RecoveryPlan
 
 T = TypeVar("T")
+
+APPROVAL_ATTEMPTS = 3
 
 
 def why_outdated(tier: int) -> str:
@@ -153,32 +168,88 @@ def summary_of(report: DrillReport) -> tuple[str, str]:
     return drill_report.title_of(report), drill_report.summary_of(report)
 
 
-@task(name="plan recovery", **ONCE)
+@task(name="choose destinations", task_run_name="choose destinations", **ONCE)
 @watched()
-def plan_recovery(to: str, into: dict[str, str], timeline: int | None, cluster: str = "") -> RecoveryPlan:
+def choose_destinations(
+    incident: Incident, stores: Sequence[StoreName], into: dict[str, str], directory: str
+) -> Destinations:
+    """Inspect the configured stores, and choose what to restore and where to. Changes nothing."""
+    from tiering.recovery import api
+
+    return api.choose_destinations(incident, stores, into, Path(directory))
+
+
+@task(name="find last good time", task_run_name="find last good time", **ONCE)
+@watched()
+def find_last_good_time(check: str) -> str | None:
+    """Return the recovery target before a corruption; None if the check finds none in the latest backup."""
+    from tiering.recovery import api
+
+    found = api.find_last_good_time(check)
+    target = found.at.isoformat() if found.at and found.corrupted_at else None
+    return cast(str | None, Completed(message=found.text, data=target))
+
+
+@task(name="plan recovery", task_run_name="plan", **ONCE)
+@watched()
+def plan_recovery(to: str, destinations: Destinations, timeline: int | None, cluster: str) -> RecoveryPlan:
     """Choose the backups for the recovery target, and inspect the destinations. Changes nothing."""
     from tiering.recovery import api
 
-    return api.plan_recovery(to, into, timeline, cluster)
+    plan = api.plan_recovery(to, destinations.into, timeline, cluster)
+    return replace(plan, warnings=(*destinations.warnings, *plan.warnings), is_side_copy=destinations.is_side_copy)
 
 
-@task(name="recover", task_run_name="recover to {to}", **ONCE)
+@task(name="begin recovery", task_run_name="check destinations", **ONCE)
 @watched()
-def recover(to: str, into: dict[str, str], plan: RecoveryPlan, approved_by: str) -> Outcome:
-    """Restore the stores to their destinations, after approval, and reconcile if they are the configured ones."""
-    from tiering.erasure.api import reapply
+def begin_recovery(into: Mapping[str, str], plan: RecoveryPlan, approved_by: str, owner: str) -> tuple[str, ...]:
+    """Exclude other recoveries and inspect the destinations again; return the sources in the order of their restore."""
     from tiering.recovery import api
 
-    outcome = api.run_recovery(into, plan, approved_by, f"recover ({approved_by})", reapply)
-    return failed_if("; ".join(one.text for one in outcome.recovered if not one.is_good), outcome)
+    return hold(api.open_recovery(into, plan, approved_by, owner)).sources
 
 
-def request_approval(plan: RecoveryPlan | SwitchPlan, seconds: int) -> Approval:
-    """Pause the run until an operator submits the form in the UI, which shows what will be overwritten."""
+@task(name="recover source", task_run_name="restore {source}", **ONCE)
+@watched()
+def recover_source(source: str) -> Recovered:
+    """Restore one source to its destination."""
+    from tiering.recovery.recover import RecoveryRun
+
+    recovered = held(RecoveryRun).restore(source)
+    return failed_if("" if recovered.is_good else recovered.text, recovered)
+
+
+@task(name="finish recovery", task_run_name="reconcile", **ONCE)
+@watched()
+def finish_recovery(at: datetime, approved_by: str) -> RecoveryOutcome:
+    """Reconcile the stores. The task is skipped if they are not the configured ones, or are not all running yet."""
+    from tiering.erasure.api import reapply
+    from tiering.recovery import api
+    from tiering.recovery.recover import RecoveryRun
+
+    outcome = api.finish_recovery(held(RecoveryRun), at, f"recover ({approved_by})", reapply)
+    return outcome if outcome.reconciled else skipped(" ".join(outcome.notes) or "nothing to reconcile", outcome)
+
+
+def request_approval(plan: RecoveryPlan | SwitchPlan, seconds: int) -> str:
+    """Pause the run until an operator submits the form with the plan; return who approved, or "" if nobody did.
+
+    After a mistyped phrase the form is shown again, for the same plan. No task runs meanwhile, so no watchdog does.
+    """
     bases: Any = (RunInput, Approval)
-    form: type[RunInput] = create_model("ApprovalForm", __base__=bases)
-    answer = pause_flow_run(form.with_initial_data(description=plan.markdown), timeout=seconds, poll_interval=2)
-    return cast(Approval, answer)
+    label = f"Write: {plan.phrase}" if plan.phrase else "Leave this empty: nothing is overwritten."
+    form: type[RunInput] = create_model("ApprovalForm", __base__=bases, confirm=(str, Field("", description=label)))
+    description = plan.markdown
+    get_run_logger().info("Waiting for approval: resume this run in the Prefect UI.\n%s", description)
+    for _ in range(APPROVAL_ATTEMPTS):
+        shown = form.with_initial_data(description=description)
+        answer = cast(Approval, pause_flow_run(shown, timeout=seconds, poll_interval=2))
+        if not answer.approve:
+            break
+        if plan.is_confirmed_by(answer.confirm.strip(" `'\"")):
+            return answer.approved_by.strip() or "somebody"
+        description = f"**That was not the phrase. Nothing has been changed.**\n\n{plan.markdown}"
+    return ""
 
 
 def show_recovery(plan: RecoveryPlan, done: list[Recovered], remarks: Sequence[str] = ()) -> None:

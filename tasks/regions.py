@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -21,11 +22,12 @@ from tiering.settings import load_settings
 
 if TYPE_CHECKING:
     from tiering.regions.drill import FailoverDrill
+    from tiering.regions.failover import FailoverRun
 
 log = logging.getLogger("tiering")
 
 
-@task(name="check regions", **PLAN)
+@task(name="check regions", task_run_name="check regions", **PLAN)
 @watched()
 def check_regions() -> Picture | None:
     """Collect the status that `tiering regions` shows. The task fails if anything needs attention."""
@@ -56,7 +58,7 @@ def show_picture(picture: Picture) -> None:
     publish_table(rows, artifact_key("regions"), "; ".join(picture.problems) or "All regions are healthy.")
 
 
-@task(name="plan a failover", **PLAN)
+@task(name="plan a failover", task_run_name="plan", **PLAN)
 @watched()
 def plan_switch(to: str | None) -> SwitchPlan | None:
     """Plan a failover to a region, by default the policy's primary. The task fails if the failover is refused."""
@@ -72,18 +74,81 @@ def plan_switch(to: str | None) -> SwitchPlan | None:
     return failed_if("; ".join(plan.refusals), plan)
 
 
-@task(name="promote region", task_run_name="promote {to}", **ONCE)
+@task(name="record approval", task_run_name="record approval", **ONCE)
 @watched()
-def switch(to: str, approved_by: str, confirm: str, is_lossless: bool = False) -> Switch:
-    """Run the whole failover in one task, because Prefect's own database may be among those that are fenced."""
+def begin_switch(plan: SwitchPlan, approved_by: str, owner: str) -> tuple[tuple[str, ...], ...]:
+    """Check an approved plan against the present state, and record the approval. Return the order of promotion.
+
+    A plan that was approved as a switchover is refused if it would now lose data. This task and the following ones run
+    without Prefect's server, whose database may be among those that are fenced.
+    """
     from tiering.regions import failover
     from tiering.regions.config import read_region_policy
 
     settings = load_settings()
-    log.setLevel(logging.INFO)
-    one = failover.open_failover(settings, read_region_policy(settings.policies), to, log.info)
-    plan = without_loss(one.plan()) if is_lossless else one.plan()
-    return failover.switch(settings, one, plan, approved_by, confirm)
+    opened = failover.open_failover(settings, read_region_policy(settings.policies), plan.to, log.info)
+    hold(failover.exclude_other_runs(opened, owner))
+    current = without_loss(opened.plan()) if plan.is_planned else opened.plan()
+    run = hold(failover.open_switch(settings, opened, current, approved_by, plan.phrase))
+    run.approve()
+    return run.promotion_rounds
+
+
+@task(name="fence region", task_run_name="fence {region}", **ONCE)
+@watched()
+def fence(region: str) -> None:
+    """Stop the writes of the old primary. `region` identifies the task run in the UI."""
+    _run().fence()
+
+
+@task(name="drain replication", task_run_name="let replicas catch up", **ONCE)
+@watched()
+def drain() -> tuple[str, ...]:
+    """Wait for the replicas to catch up, if the old primary is up. Return the stores to verify after the promotion."""
+    _run().drain()
+    return _run().stores_to_verify
+
+
+@task(name="promote store", task_run_name="promote {store}", **ONCE)
+@watched()
+def promote(store: str) -> str:
+    """Promote one store. If the cache cannot be promoted, the task fails with a warning as its result."""
+    warning = _run().promote(store)
+    return failed_if(warning, warning)
+
+
+@task(name="verify store", task_run_name="write to {store}", **ONCE)
+@watched()
+def verify(store: str) -> None:
+    """Check that a promoted store accepts writes."""
+    _run().verify(store)
+
+
+@task(name="announce failover", task_run_name="open and notify", **ONCE)
+@watched()
+def announce() -> Switch:
+    """Record that the new primary is open to applications, and send the notification."""
+    return _run().announce()
+
+
+@task(name="reconcile region", task_run_name="reconcile {done.to}", **ONCE)
+@watched()
+def reconcile(done: Switch) -> Switch:
+    """Reconcile the new primary's stores. The task fails if that has to be done later."""
+    from tiering.regions.config import read_region_policy
+    from tiering.regions.reconcile import reconcile_region
+
+    settings = load_settings()
+    reconciled = reconcile_region(settings, read_region_policy(settings.policies), done.to, done.approved_by, log.info)
+    return failed_if(
+        "" if reconciled else f"run `tiering reconcile` in {done.to}", replace(done, reconciled=reconciled)
+    )
+
+
+def _run() -> FailoverRun:
+    from tiering.regions.failover import FailoverRun
+
+    return held(FailoverRun)
 
 
 @task(name="open failover drill", task_run_name="choose region", **ONCE)

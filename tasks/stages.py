@@ -52,6 +52,7 @@ def after(*stages: PrefectFuture[T] | State[T]) -> list[object]:
 
     Prefect draws an edge for every input that has the `id()` of a part of an earlier result, even for `()` or a reused
     address. So results are left out of the states, and kept alive until the end of the `resources` block.
+    For the same reason, flows `quote` the arguments that they take from a result.
     """
     if scope := _resources.get(None):
         scope[1].extend(stages)

@@ -18,8 +18,9 @@ from tiering.model.regions import RegionPolicy, Role, Switch
 from tiering.policy.parser import parse_policies
 from tiering.policy.regions import parse_regions
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
+from tiering.regions.candidate import open_candidate
 from tiering.regions.embedded import require_primary, start_embedded_regions
-from tiering.regions.failover import open_candidate, open_failover
+from tiering.regions.failover import open_failover
 from tiering.regions.status import collect_status
 from tiering.settings import Settings, load_settings
 from tiering.stores.mongo.errors import mapped

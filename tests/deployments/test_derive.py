@@ -37,8 +37,10 @@ def test_released_deployments_keep_names_parameters_slugs_and_times(derived, com
     # The second release checks the archives each minute without a flow run.
     text = released(commit, "prefect.yaml").replace('"* * * * *"', '"55 * * * *"')
     for name, before in by_name(load(text)).items():
-        for key in ("entrypoint", "schedules", "work_pool", "concurrency_limit"):
+        for key in ("entrypoint", "schedules", "work_pool"):
             assert now[name][key] == before[key], (name, key)
+        pauses = name in ("recover/on-demand", "failover/on-demand", "failback/on-demand")
+        assert now[name]["concurrency_limit"] == (None if pauses else before["concurrency_limit"]), name
         assert before["parameters"].items() <= now[name]["parameters"].items()
         assert set(before["tags"]) <= set(now[name]["tags"])
 

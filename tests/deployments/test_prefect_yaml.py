@@ -62,7 +62,7 @@ def test_prefect_knows_every_key_of_the_file() -> None:
 def test_prefect_knows_every_key_of_a_deployment(entry: dict[str, Any]) -> None:
     assert not unknown_keys(entry, DeploymentConfig)
     assert not unknown_keys(entry["work_pool"], WorkPoolConfig)
-    assert not unknown_keys(entry["concurrency_limit"], ConcurrencyLimitSpec)
+    assert not unknown_keys(entry["concurrency_limit"] or {}, ConcurrencyLimitSpec)
     for schedule in entry["schedules"]:
         assert not unknown_keys(schedule, RawScheduleConfig)
 
@@ -79,7 +79,8 @@ def test_its_parameters_fit_the_flow(entry: dict[str, Any]) -> None:
 def test_deployment_has_a_description_and_queues_its_runs(entry: dict[str, Any]) -> None:
     assert entry["description"]
     assert entry["tags"]
-    assert entry["concurrency_limit"] == {"limit": 1, "collision_strategy": "ENQUEUE"}
+    pauses = entry["entrypoint"].endswith((".recover", ".failover", ".failback"))  # a limit would kill their runs
+    assert entry["concurrency_limit"] == (None if pauses else {"limit": 1, "collision_strategy": "ENQUEUE"})
     assert entry["work_pool"]["name"] == "local"
 
 

@@ -29,11 +29,12 @@ from tiering.backup.api import LogGap
 from tiering.lifecycle.checkpoints import CheckpointReport, Failure
 from tiering.lifecycle.deep_archive import Change
 from tiering.model.backup import StoreName
+from tiering.model.recovery import Recovered
 from tiering.model.text import one_line
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import evaluate
 from tiering.monitor.plan.notices import Notification
-from tiering.recovery.recover import Recovered, RecoveryPlan, Step
+from tiering.recovery.recover import RecoveryPlan, Step
 from tiering.settings import Settings
 from tiering.stores.ledger.objects import ObjectRecord
 from tiering.stores.ports import RestoreState

@@ -48,7 +48,7 @@ def read_deployments(client: SyncPrefectClient) -> dict[str, Any]:
     flows = {flow["id"]: flow["name"] for flow in client.request("POST", "/flows/filter", json={}).json()}
     found = client.request("POST", "/deployments/filter", json={}).json()
     for one in found:
-        one["global_concurrency_limit"].pop("name")  # it holds the deployment's id
+        (one["global_concurrency_limit"] or {}).pop("name", None)  # it holds the deployment's id
         one["job_variables"].pop("tiering", None)  # our mark
         for described in one["parameter_openapi_schema"]["properties"].values():
             if described["title"] in ("data_class", "dataset"):  # the choices, which only the policy file knows

@@ -8,6 +8,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,13 +21,18 @@ from prefect.states import AwaitingRetry, Scheduled
 
 from flows.drill import dr_drill, recover
 from tests.faults.recovery.drills import copied_bucket
-from tests.flows.world import answered, artifact, failed_tasks, upstream_tasks
+from tests.flows.late_approval import approve_late
+from tests.flows.world import answered, artifact, environment, failed_tasks, upstream_tasks
 from tests.recovery.drill_world import POLICIES, DrillWorld, open_drill_world
 from tests.wait import wait_until
 from tiering.embedded import Stack
+from tiering.embedded.scratch.servers import scratch_mongo
+from tiering.erasure.api import reapply
+from tiering.errors import LeaseHeld
 from tiering.model.recovery import Incident
 from tiering.recovery import api
-from tiering.stores.postgres.connection import execute
+from tiering.stores.mongo.server.connection import with_database
+from tiering.stores.postgres.connection import execute, fetch
 
 pytestmark = pytest.mark.slow
 
@@ -158,11 +164,16 @@ def test_recovery_writes_nothing_before_approval(kit_in_environment: None, place
     place.mkdir()
     (place / "PG_VERSION").write_text("18\n")
 
-    def answer(phrase: str) -> str:
-        assert [file.name for file in place.iterdir()] == ["PG_VERSION"], "written before it was approved"
-        return phrase if is_approved else "yes"
+    def mistype(phrase: str) -> str:
+        assert phrase == "overwrite postgresql with latest"
+        return "yes"
 
-    ended = answered(lambda: recover(to="latest", into={"postgresql": str(place)}, return_state=True), answer)
+    def answer(phrase: str) -> str | None:
+        assert [file.name for file in place.iterdir()] == ["PG_VERSION"], "written before it was approved"
+        assert phrase == "overwrite postgresql with latest"
+        return phrase if is_approved else None
+
+    ended = answered(lambda: recover(to="latest", into={"postgresql": str(place)}, return_state=True), mistype, answer)
     kept = list(place.parent.glob("data.before-*"))
     if is_approved:
         assert ended.is_completed(), ended.message
@@ -171,3 +182,69 @@ def test_recovery_writes_nothing_before_approval(kit_in_environment: None, place
     else:
         assert ended.is_cancelled()
         assert [file.name for file in place.iterdir()] == ["PG_VERSION"]
+
+
+@pytest.fixture
+def primary_in_environment(world: DrillWorld, kit_in_environment: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in environment(world.settings).items():
+        monkeypatch.setenv(name, value)
+
+
+def test_recovery_without_destinations_is_approved_after_two_lease_renewals(
+    world: DrillWorld, primary_in_environment: None, prefect_environment: dict[str, str], place: Path, tmp_path: Path
+) -> None:
+    """It leaves the servers that have their data alone, and so needs no phrase."""
+    ended = approve_late(prefect_environment, tmp_path, "recover/on-demand", {"directory": str(place.parent)})
+    assert ended.is_completed(), ended.message
+    (recovered,) = place.parent.iterdir()
+    assert (recovered / "postgresql-main" / "recovery.signal").exists()
+    assert len(list((recovered / "application_data-main").rglob("*.bin"))) == 20
+    assert artifact("recovery").count("is left as it is") == 3
+    restores = [f"restore {store}/main" for store in ("application_data", "configuration", "postgresql")]
+    assert upstream_tasks(ended, 8) == {
+        "choose destinations": [],
+        "plan": ["choose destinations"],
+        "check destinations": ["plan"],
+        **{restore: ["check destinations"] for restore in restores},
+        "reconcile": restores,
+        "notify": ["reconcile"],
+    }
+
+
+def test_a_partial_outage_restores_only_what_is_lost(
+    primary_in_environment: None, monkeypatch: pytest.MonkeyPatch, place: Path
+) -> None:
+    run = partial(recover, incident=Incident.PARTIAL_OUTAGE, directory=str(place), return_state=True)
+    assert run().name == "Skipped"
+    with scratch_mongo() as replacement:
+        for name in ("TIERING_HOT_MONGO_URL", "TIERING_WARM_MONGO_URL"):
+            monkeypatch.setenv(name, with_database(replacement, "trading").get_secret_value())
+        chosen = api.choose_destinations(Incident.PARTIAL_OUTAGE, (), {}, place)
+    assert chosen.into == {"mongodb/main": "env:TIERING_HOT_MONGO_URL"}
+    monkeypatch.delenv("TIERING_HOT_MONGO_URL")
+    monkeypatch.setenv("TIERING_APP_DATA_DIR", str(place / "lost"))
+    (recovered,) = answered(run, lambda phrase: phrase).result().recovered
+    assert (recovered.store, recovered.is_good) == ("application_data", True)
+
+
+def test_a_corruption_is_recovered_to_the_last_good_time(
+    world: DrillWorld, kit_in_environment: None, place: Path
+) -> None:
+    run = partial(recover, incident=Incident.DATA_CORRUPTION, into={"postgresql": str(place)}, return_state=True)
+    assert "has the corruption too" in run().message
+    with world.stores.hot.transaction("read", "the heartbeat") as connection:
+        [(seq, corrupted_at)] = fetch(connection, "SELECT seq, at FROM tiering.heartbeat ORDER BY seq DESC LIMIT 1")
+    postgres = next(backups for backups in world.kit().sources if backups.store == "postgresql")
+    wait_until(lambda: postgres.window().ends > corrupted_at + timedelta(seconds=1), "the archive has the corruption")
+    ended = answered(partial(run, check=f"SELECT 1 FROM tiering.heartbeat WHERE seq >= {seq}"), lambda phrase: phrase)
+    last_good = corrupted_at.astimezone(UTC) - timedelta(milliseconds=1)
+    assert ended.message == f"Recovered to {last_good:%F %T}Z, approved by Ada"
+
+
+def test_a_second_recovery_is_refused_while_one_runs(kit_in_environment: None, place: Path) -> None:
+    into = {"configuration": str(place)}
+    plan = api.plan_recovery("latest", into)
+    with api.open_recovery(into, plan, "", "the first"), pytest.raises(LeaseHeld, match="the first"):
+        api.run_recovery(into, plan, "", "the second", reapply)
+    assert not place.exists()
+    assert api.run_recovery(into, plan, "", "the second", reapply).recovered[0].is_good

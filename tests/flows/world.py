@@ -42,30 +42,53 @@ def run(flow: Flow[..., Any], **parameters: Any) -> State[Any]:
     return state
 
 
-def answered(run: Callable[[], State[Any]], answer: Callable[[str], str]) -> State[Any]:
-    """Run a flow that pauses for approval, respond with the phrase from its form, and return its final state."""
+def answered(run: Callable[[], State[Any]], *answers: Callable[[str], str | None]) -> State[Any]:
+    """Run a flow that pauses for approval, answer each of its forms, and return its final state.
+
+    An answer gets the phrase that the form shows, and returns what to type, or None to decline.
+    """
     ended: list[State[Any]] = []
     # Which server Prefect talks to is known by the context, which a thread does not inherit.
     thread = threading.Thread(target=copy_context().run, args=(lambda: ended.append(run()),), daemon=True)
     thread.start()
     with get_client(sync_client=True) as client:
 
-        def found(path: str, body: dict[str, Any]) -> list[dict[str, Any]]:
-            return list(client.request("POST", path, json=body).json())
+        def find_paused() -> list[dict[str, Any]]:
+            paused = {"flow_runs": {"state": {"type": {"any_": ["PAUSED"]}}}}
+            return list(client.request("POST", "/flow_runs/filter", json=paused).json())
 
-        paused = {"flow_runs": {"state": {"type": {"any_": ["PAUSED"]}}}}
-        wait_until(lambda: found("/flow_runs/filter", paused) or not thread.is_alive(), "the run asks")
-        assert thread.is_alive(), ended
-        run_id = found("/flow_runs/filter", paused)[0]["id"]
-
-        def form() -> list[str]:  # Prefect shows it a moment after the pause
-            inputs = found(f"/flow_runs/{run_id}/input/filter", {"prefix": "", "limit": 20})
-            return [one["value"] for one in inputs if "To approve, write: `" in one["value"]]
-
-        phrase = wait_until(form, "the form is there")[0].split("To approve, write: `")[1].split("`")[0]
-    resume_flow_run(run_id, run_input={"approve": True, "approved_by": "Ada", "confirm": answer(phrase)})
+        for answer in answers:
+            wait_until(lambda: find_paused() or not thread.is_alive(), "the run asks")
+            assert thread.is_alive(), ended
+            run_id = find_paused()[0]["id"]
+            submit_form(run_id, answer(phrase_of(read_form(run_id))))
     wait_until(lambda: ended, "the run ends")
     return ended[0]
+
+
+def read_form(run_id: Any) -> str:
+    """Wait until a run is paused, and return the text of its form, which Prefect stores a moment later."""
+    with get_client(sync_client=True) as client:
+
+        def read() -> list[str]:
+            state = client.read_flow_run(run_id).state
+            assert state is not None
+            assert not state.is_final(), state.message
+            key = (state.state_details.run_input_keyset or {}).get("description") if state.is_paused() else None
+            inputs = client.request("POST", f"/flow_runs/{run_id}/input/filter", json={"prefix": "", "limit": 20})
+            return [json.loads(stored["value"]) for stored in inputs.json() if stored["key"] == key]
+
+        return str(wait_until(read, "the form is there")[0])
+
+
+def phrase_of(form: str) -> str:
+    """Return the phrase that a form asks for; "" if there is none."""
+    return form.partition("To approve, write: `")[2].partition("`")[0]
+
+
+def submit_form(run_id: Any, confirm: str | None) -> None:
+    """Approve a paused run as Ada, or with None decline it."""
+    resume_flow_run(run_id, run_input={"approve": confirm is not None, "approved_by": "Ada", "confirm": confirm or ""})
 
 
 def artifact(key: str) -> Any:

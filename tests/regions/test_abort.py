@@ -17,7 +17,8 @@ from tests.seeds import choose_seed
 from tiering import errors
 from tiering.model.regions import FENCED, Copy, Picture, Region, RegionPolicy, Role
 from tiering.regions.abort import Abort
-from tiering.regions.failover import Candidate, Failover
+from tiering.regions.candidate import Candidate
+from tiering.regions.failover import Failover
 from tiering.regions.lease import RegionLease
 from tiering.regions.switchover import Incumbent
 from tiering.stores.operators.port import NotPromoted

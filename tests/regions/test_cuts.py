@@ -12,7 +12,8 @@ from tests.faults.regions.pair import execute
 from tests.regions.world import LIFE, POLICY
 from tests.wait import wait_until
 from tiering.model.regions import Step
-from tiering.regions.failover import open_candidate, open_failover
+from tiering.regions.candidate import open_candidate
+from tiering.regions.failover import open_failover
 from tiering.regions.guard import take_over_if_due
 from tiering.regions.status import collect_status
 

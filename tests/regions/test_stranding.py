@@ -21,7 +21,8 @@ from tiering import errors
 from tiering.backup.plan.heartbeat import first_beat
 from tiering.launch import command_of
 from tiering.model.regions import Step
-from tiering.regions.failover import open_candidate, open_failover, switch
+from tiering.regions.candidate import open_candidate
+from tiering.regions.failover import open_failover, switch
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import load_settings
 

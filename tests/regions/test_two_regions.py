@@ -25,9 +25,10 @@ from tiering import errors
 from tiering.launch import command_of
 from tiering.model.regions import Role, Step
 from tiering.recovery.plan.report import title_of
+from tiering.regions.candidate import open_candidate
 from tiering.regions.drill import drill_regions
 from tiering.regions.embedded import require_primary, start_embedded_regions
-from tiering.regions.failover import open_candidate, open_failover
+from tiering.regions.failover import open_failover
 from tiering.regions.status import collect_status, lags_of
 from tiering.regions.switchover import open_incumbent
 from tiering.settings import load_settings

@@ -136,7 +136,7 @@ def recover(
     places = dict(item.partition("=")[::2] for item in into)
     plan = api.plan_recovery(to, places, timeline, cluster)
     out.note(plan.markdown)
-    if plan.needs_approval and (not approve or confirm != plan.phrase):
+    if plan.needs_approval and (not approve or not plan.is_confirmed_by(confirm)):
         cause = "a destination has data and overwriting it was not approved"
         raise errors.HeldError("recover", plan.moment, cause, f"Add --approve NAME --confirm {plan.phrase!r}.")
     outcome = api.run_recovery(places, plan, approve, actor(), reapply)

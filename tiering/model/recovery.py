@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from tiering.model.backup import StoreName
 from tiering.model.incident import Incident as Incident
 from tiering.model.incident import RegionIncident as RegionIncident
+from tiering.model.reconcile import Reconciled
 
 
 class Recovery(StrEnum):
@@ -303,15 +304,53 @@ class DrillReport:
         return bool(self.measured) and not self.defects and all(one.is_met for one in self.measured)
 
 
-class Approval(BaseModel):
-    """An operator's response to a recovery plan.
+@dataclass(frozen=True, slots=True)
+class Recovered:
+    """The outcome of one store's recovery."""
+
+    store: StoreName
+    place: str
+    is_good: bool
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveryOutcome:
+    """The outcome of a recovery.
 
     Attributes:
-        approve: whether to proceed.
-        approved_by: the operator's name.
-        confirm: the confirmation phrase shown in the plan.
+        reconciled: None if the configured stores were not restored, or could not be reconciled yet.
+        notes: what the operator still has to know or do.
     """
 
-    approve: bool = False
-    approved_by: str = ""
+    recovered: list[Recovered]
+    reconciled: Reconciled | None = None
+    notes: tuple[str, ...] = ()
+
+    @property
+    def remarks(self) -> list[str]:
+        """The result of the reconcile and the notes, one sentence each."""
+        return [*([f"Reconciled: {self.reconciled.summary}."] if self.reconciled else []), *self.notes]
+
+
+@dataclass(frozen=True, slots=True)
+class Destinations:
+    """Where a recovery restores to.
+
+    Attributes:
+        into: the destination of each `store` or `store/source`; empty if nothing needs to be recovered.
+        warnings: what is left out and why, and what the operator has to do first.
+        is_side_copy: the restored servers will run beside the primary, and do not replace it.
+    """
+
+    into: Mapping[str, str]
+    warnings: tuple[str, ...] = ()
+    is_side_copy: bool = False
+
+
+class Approval(BaseModel):
+    """An operator's response to a plan."""
+
+    approve: bool = Field(default=False, description="Carry out the plan. Otherwise the run is cancelled.")
+    approved_by: str = Field(default="", description="Your name, for the log and the notification.")
     confirm: str = ""

@@ -197,6 +197,10 @@ class SwitchPlan:
         notes = [f"The cache may lose its keys and sessions, or be unavailable: {text}" for text in self.warnings]
         return notes + [f"You will be asked to promote {store}. Do not promote it earlier." for store in self.manual]
 
+    def is_confirmed_by(self, phrase: str) -> bool:
+        """Return whether a phrase approves the plan."""
+        return phrase == self.phrase
+
     @property
     def is_sure(self) -> bool:
         """Whether the old region stops accepting writes without an operator's help."""

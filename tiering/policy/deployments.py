@@ -86,6 +86,7 @@ class Deployment:
         function: its flow, as `module.function` in the package `flows`.
         needs: what it cannot run without, out of `mongodb`, `redis` and `backup_key`.
         obstacle: why its runs would fail, if the policy shows that. It is then scheduled only by `schedules:`.
+        pauses: its runs wait for an approval. Prefect would kill them if it had a concurrency limit (decision 74).
     """
 
     function: str
@@ -96,6 +97,7 @@ class Deployment:
     schedules: tuple[Schedule, ...] = ()
     needs: frozenset[str] = frozenset()
     obstacle: str = ""
+    pauses: bool = False
 
     @property
     def entrypoint(self) -> str:
@@ -301,8 +303,9 @@ def _backup_upkeep() -> Iterator[Deployment]:
     times = _at("55 * * * *", "log-gaps-all-minutely")
     yield Deployment("backup.log_gaps", "all", text, ("backup", "log"), {"at": None}, times, needs)
     text = "Recovers stores to a point in time; waits for approval in the UI before it writes."
-    target: dict[str, object] = {"to": "latest", "into": {}, "timeline": None}
-    yield Deployment("drill.recover", "on-demand", text, ("recovery",), target, (), needs)
+    target: dict[str, object] = {"to": "latest", "into": {}, "timeline": None, "incident": "complete_outage"}
+    target |= {"cluster": "", "stores": None, "check": None, "directory": "recovered"}
+    yield Deployment("drill.recover", "on-demand", text, ("recovery",), target, (), needs, pauses=True)
 
 
 def _drills(tiers: Sequence[Objective], backed_up: Collection[StoreName]) -> Iterator[Deployment]:
@@ -326,9 +329,9 @@ def _regions(standby: str) -> Iterator[Deployment]:
     text = "Shows the replication status of all regions. The monitor starts it when a replica lags or catches up."
     yield Deployment("regions.replication", "all", text, ("regions",))
     text = "Promotes another region, after the loss of the primary or as a planned switchover; waits for approval."
-    yield Deployment("regions.failover", "on-demand", text, ("regions", "recovery"), {"to": standby})
+    yield Deployment("regions.failover", "on-demand", text, ("regions", "recovery"), {"to": standby}, pauses=True)
     text = "Switches back to the policy's primary region without data loss; waits for approval in the UI."
-    yield Deployment("regions.failback", "on-demand", text, ("regions", "recovery"))
+    yield Deployment("regions.failback", "on-demand", text, ("regions", "recovery"), pauses=True)
     text = "Drills a failover while the primary keeps running; fails if a replica could not be promoted in time."
     times, needs = _at("0 8 1 * *", "region-drill-monthly"), frozenset({BACKUP_KEY})  # for its signed report
     yield Deployment("regions.region_drill", "monthly", text, ("regions", "drill"), {"at": None}, times, needs)

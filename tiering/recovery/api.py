@@ -6,9 +6,9 @@ baseline if it can, and a recovery of the configured stores ends by reconciling 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -24,16 +24,19 @@ from tiering.backup.vault.opening import vault_of
 from tiering.context import load_policies
 from tiering.lifecycle.compliance import read_backed_up
 from tiering.lifecycle.plan.compliance import ErasureRequest, HoldChange, holds_in_force
-from tiering.model.backup import PLATFORM
-from tiering.model.recovery import DrillReport, Incident
+from tiering.model.backup import PLATFORM, StoreName
+from tiering.model.recovery import Destinations, DrillReport, Incident, Recovery, RecoveryOutcome
 from tiering.policy.backups import longest_pause, parse_strategy
-from tiering.policy.recovery import find_objectives, parse_objectives
+from tiering.policy.recovery import RECOVERIES, find_objectives, parse_objectives
 from tiering.recovery import baseline, evidence, recover
 from tiering.recovery.baseline import site_of as site_of
+from tiering.recovery.corruption import SearchResult, find_last_good
 from tiering.recovery.drill import RecoveryDrill, run_stages
 from tiering.recovery.evidence import signers_of
+from tiering.recovery.health import inspect_source
 from tiering.recovery.live import EraseAgain
 from tiering.recovery.notify import Delivery, Notice, send
+from tiering.recovery.plan import destinations
 from tiering.recovery.plan.report import document_of
 from tiering.recovery.run import Kit
 from tiering.settings import RecoverySettings, load_recovery_settings, load_settings, load_url, read_policies
@@ -165,6 +168,48 @@ def trusted_keys() -> list[str]:
     return [signer.public for signer in signers_of(load_recovery_settings())]
 
 
+def choose_destinations(
+    incident: Incident, stores: Sequence[StoreName], into: Mapping[str, str], directory: Path
+) -> Destinations:
+    """Inspect the configured stores, and choose what to restore after an incident; see `plan/destinations.py`.
+
+    Raises:
+        NotFound: there are no backups.
+    """
+    sources = _sources()
+    if not sources:
+        raise errors.NotFound("recover from", incident, "there are no backups", "Check the backup location and key.")
+    recoveries: Mapping[Incident, Recovery] = RECOVERIES
+    with suppress(errors.TieringError):  # a recovery needs neither a baseline nor recovery tiers
+        recoveries = kit_of(load_recovery_settings()).objectives.recoveries
+    settings = None
+    with suppress(errors.SettingsError):
+        settings = load_settings()
+    inspected = [backups for backups in sources if backups.store in stores or not (stores or into)]
+    with ThreadPoolExecutor(len(sources), "inspect") as pool:  # each unreachable server costs a timeout
+        statuses = list(pool.map(partial(inspect_source, settings), inspected))
+    parent = str(directory.expanduser().absolute())
+    return destinations.choose_destinations(statuses, incident, recoveries[incident], stores, into, parent)
+
+
+def find_last_good_time(check: str) -> SearchResult:
+    """Find the last time at which a query returned no rows from PostgreSQL, by test restores.
+
+    Raises:
+        NotFound: there is no such time, or PostgreSQL has no backups.
+    """
+    backups = next((backups for backups in _sources() if backups.store is StoreName.POSTGRESQL), None)
+    if backups is None:
+        raise errors.NotFound("search", "last good point", "the check is a PostgreSQL query, and that has no backups")
+    vault, window = backups.catalogue.vault, backups.window()
+    is_good = partial(_finds_no_rows, vault, check)
+    found = find_last_good(backups, window, window.ends, baseline.newest(vault).site, 0, is_good)
+    if found.at is None:
+        hint = "The corruption is older, or the check is wrong. Give the recovery target in `to`."
+        raise errors.NotFound("search", "last good point", found.text, hint)
+    return found
+
+
 def plan_recovery(
     to: str, into: Mapping[str, str], timeline: int | None = None, cluster: str = ""
 ) -> recover.RecoveryPlan:
@@ -172,14 +217,29 @@ def plan_recovery(
     return recover.plan_recovery(_sources(), to, _resolved(into), timeline, cluster)
 
 
+def open_recovery(
+    into: Mapping[str, str], plan: recover.RecoveryPlan, approved_by: str, actor: str
+) -> AbstractContextManager[recover.RecoveryRun]:
+    """Begin a recovery from the configured vault; see `recover.open_recovery`."""
+    return recover.open_recovery(_sources(), _resolved(into), plan, approved_by, actor)
+
+
+def finish_recovery(run: recover.RecoveryRun, at: datetime, actor: str, erase_again: EraseAgain) -> RecoveryOutcome:
+    """Finish a recovery to `at`. If it cannot reconcile yet, list what the reconcile will apply again."""
+    outcome = run.finish(actor, erase_again)
+    if outcome.reconciled is None and outcome.notes:
+        return replace(outcome, notes=(*outcome.notes, *_list_later_duties(at)))
+    return outcome
+
+
 def run_recovery(
     into: Mapping[str, str], plan: recover.RecoveryPlan, approved_by: str, actor: str, erase_again: EraseAgain
-) -> recover.Outcome:
-    """Run a recovery from the configured vault; see `recover.recover`."""
-    outcome = recover.recover(_sources(), _resolved(into), plan, approved_by, actor, erase_again)
-    if outcome.reconciled is None and outcome.notes:
-        return replace(outcome, notes=(*outcome.notes, *_list_later_duties(plan.at)))
-    return outcome
+) -> RecoveryOutcome:
+    """Run all stages of a recovery."""
+    with open_recovery(into, plan, approved_by, actor) as run:
+        for source in run.sources:
+            run.restore(source)
+        return finish_recovery(run, plan.at, actor, erase_again)
 
 
 def _list_later_duties(at: datetime) -> list[str]:

@@ -2,22 +2,24 @@
 
 A destination that is not empty is overwritten only after approval with a phrase that names the stores and the time.
 A recovery of the configured stores ends by reconciling them (`live.py`). See docs/runbooks/restore.md.
+`RecoveryRun` has the stages, which `api.run_recovery` calls for the command, and `flows/drill.py` as tasks.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from tiering import errors
-from tiering.backup.interface import StoreBackups
+from tiering.backup.interface import RestoreRequest, StoreBackups
 from tiering.backup.lake.backups import IN_PLACE
+from tiering.backup.lease import take
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.model.backup import StoreName
-from tiering.model.reconcile import Reconciled
-from tiering.model.recovery import Window
+from tiering.model.recovery import Recovered, RecoveryOutcome, Window
 from tiering.model.text import markdown
 from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.recovery import live
@@ -26,6 +28,7 @@ from tiering.recovery.plan.drill import choose_points, find_hole
 log = logging.getLogger(__name__)
 
 LATEST = "latest"
+LEASE, LEASE_EXPIRES_AFTER = "recovery", timedelta(seconds=30)
 SCHEMES = {StoreName.MONGODB: ("mongodb://", "mongodb+srv://"), StoreName.REDIS: ("redis://", "rediss://", "unix://")}
 HELD_BACK = "the platform holds back moves, expiry and the sweep until `tiering reconcile` has run"
 
@@ -44,12 +47,19 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPlan:
-    """The plan of a recovery, for approval. Destinations are shown without passwords."""
+    """The plan of a recovery, for approval. Destinations are shown without passwords.
+
+    Attributes:
+        is_latest: `at` was the latest recoverable time, and so differs from one plan to the next.
+        is_side_copy: the restored servers will run beside the primary, and do not replace it.
+    """
 
     at: datetime
     steps: tuple[Step, ...]
     warnings: tuple[str, ...] = ()
     timeline: int | None = field(default=None, kw_only=True)
+    is_latest: bool = field(default=False, kw_only=True)
+    is_side_copy: bool = field(default=False, kw_only=True)
 
     @property
     def moment(self) -> str:
@@ -63,9 +73,15 @@ class RecoveryPlan:
 
     @property
     def phrase(self) -> str:
-        """The confirmation phrase that approves it."""
-        stores = " ".join(step.store for step in self.steps if step.occupant) or "nothing"
-        return f"overwrite {stores} with {self.moment}"
+        """The confirmation phrase that approves overwriting; empty if nothing is overwritten."""
+        return self._phrase_for(LATEST if self.is_latest else self.moment) if self.needs_approval else ""
+
+    def is_confirmed_by(self, phrase: str) -> bool:
+        """Return whether a phrase approves the plan. For `latest`, it may also name the time."""
+        return not self.needs_approval or phrase in (self.phrase, self._phrase_for(self.moment))
+
+    def _phrase_for(self, target: str) -> str:
+        return f"overwrite {' '.join(step.store for step in self.steps if step.occupant)} with {target}"
 
     @property
     def markdown(self) -> str:
@@ -80,36 +96,9 @@ class RecoveryPlan:
         lines += [line for warning in self.warnings for line in ("", f"Warning: {warning}")]
         if self.needs_approval:
             lines += ["", f"**Existing data will be overwritten.** To approve, write: `{self.phrase}`"]
+        else:
+            lines += ["", "Every destination is empty, so no phrase is needed."]
         return "\n".join(lines)
-
-
-@dataclass(frozen=True, slots=True)
-class Recovered:
-    """The outcome of one store's recovery."""
-
-    store: StoreName
-    place: str
-    is_good: bool
-    text: str
-
-
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """The outcome of a recovery.
-
-    Attributes:
-        reconciled: None if the configured stores were not restored, or could not be reconciled yet.
-        notes: what the operator still has to know or do.
-    """
-
-    recovered: list[Recovered]
-    reconciled: Reconciled | None = None
-    notes: tuple[str, ...] = ()
-
-    @property
-    def remarks(self) -> list[str]:
-        """The result of the reconcile and the notes, one sentence each."""
-        return [*([f"Reconciled: {self.reconciled.summary}."] if self.reconciled else []), *self.notes]
 
 
 def plan_recovery(
@@ -166,7 +155,8 @@ def plan_recovery(
     )
     dumps = [max(one for one in w.moments if one <= at) for w in windows if w.moments and w.store is StoreName.MONGODB]
     warnings = [f"MongoDB has no oplog, and returns to its backup of {one:%Y-%m-%d %H:%M:%S}Z." for one in dumps]
-    return RecoveryPlan(at, steps, (*warnings, *_warn_of_inventory(sources, steps, at)), timeline=timeline)
+    warnings += _warn_of_inventory(sources, steps, at)
+    return RecoveryPlan(at, steps, tuple(warnings), timeline=timeline, is_latest=to == LATEST)
 
 
 def _warn_of_inventory(sources: Sequence[StoreBackups], steps: Sequence[Step], at: datetime) -> tuple[str, ...]:
@@ -185,62 +175,99 @@ def _warn_of_inventory(sources: Sequence[StoreBackups], steps: Sequence[Step], a
     )
 
 
-def recover(
-    sources: Sequence[StoreBackups], into: Mapping[str, str], plan: RecoveryPlan, approved_by: str, actor: str,
-    erase_again: live.EraseAgain,
-) -> Outcome:  # fmt: skip
-    """Run a plan, and reconcile if it restored configured stores. Only an approval allows overwriting data.
+class RecoveryRun:
+    """The stages of an approved recovery: `restore` for each of `sources` in turn, then `finish`.
+
+    Attributes:
+        sources: PostgreSQL is first, because a lake that is restored in place follows its catalog.
+    """
+
+    def __init__(self, chosen: Sequence[tuple[StoreBackups, str]], plan: RecoveryPlan, approved_by: str) -> None:
+        clusters = {f"{step.store}/{step.source}": step.cluster for step in plan.steps}
+        self._chosen = {
+            backups.subject: (replace(backups, cluster=clusters[backups.subject]), place) for backups, place in chosen
+        }
+        self._plan, self._is_approved = plan, bool(approved_by)
+        self._recovered: dict[str, Recovered] = {}
+        self.sources = tuple(sorted(self._chosen, key=lambda source: not source.startswith(StoreName.POSTGRESQL)))
+        self._live = live.find_live(chosen)
+        if self._live:
+            self._live.brake(f"{', '.join(sorted(self._live.stores))} restored to {plan.moment}")
+
+    def restore(self, source: str) -> Recovered:
+        """Restore one source to its destination. A failure is part of the result."""
+        (backups, place), at = self._chosen[source], self._plan.at
+        try:
+            if self._plan.is_side_copy:
+                text = backups.restore(RestoreRequest(at.isoformat(), place, at, self._is_approved, is_side_copy=True))
+            else:
+                text = backups.recover(at, place, is_approved=self._is_approved)
+            if self._live and self._live.stack and backups.store is StoreName.POSTGRESQL:
+                live.start_postgres(self._live.stack)
+                text = f"{live.without_start_hint(text)}; the embedded server is running on it"
+            is_good = True
+        except errors.TieringError as exc:
+            text, is_good = f"FAILED: {exc}", False
+        self._recovered[source] = Recovered(backups.store, backups.redact(place), is_good, f"{backups.store}: {text}")
+        return self._recovered[source]
+
+    def finish(self, actor: str, erase_again: live.EraseAgain) -> RecoveryOutcome:
+        """Reconcile the configured stores if they were restored, and say what remains to be done."""
+        return _finish([self._recovered[source] for source in self._chosen], self._live, actor, erase_again)
+
+
+@contextmanager
+def open_recovery(
+    sources: Sequence[StoreBackups], into: Mapping[str, str], plan: RecoveryPlan, approved_by: str, actor: str
+) -> Iterator[RecoveryRun]:
+    """Exclude other recoveries, inspect the destinations again, and hold back the sweep if they are live.
 
     Raises:
+        LeaseHeld: another recovery is running. Nothing was written.
         HeldError: a destination is not empty, and either there is no approval or it was empty when the plan was made.
             Nothing was written.
     """
     chosen = _chosen(sources, into, plan.timeline)
     planned = {(step.store, step.source): step for step in plan.steps}
-    for backups, place in chosen:
-        step = planned[backups.store, backups.source]
-        occupant = backups.occupant(place)
-        if occupant and (not approved_by or not step.occupant):
-            cause = f"{step.place} is not empty: {occupant}"
-            raise errors.HeldError("recover", backups.store, cause, f"Approve it with {plan.phrase!r}.")
-    approval = f"approved by {approved_by}" if approved_by else "needs no approval: all destinations are empty"
-    log.warning("recovery to %s %s", plan.moment, approval)
-    ours, outcomes = live.find_live(chosen), []
-    if ours:
-        ours.brake(f"{', '.join(sorted(ours.stores))} restored to {plan.moment}")
-    # PostgreSQL goes first: a lake that is restored in place follows its catalog.
-    for backups, place in sorted(chosen, key=lambda pair: pair[0].store is not StoreName.POSTGRESQL):
-        step = planned[backups.store, backups.source]
+    with ExitStack() as held:
+        vault, now = chosen[0][0].catalogue.vault, datetime.now(UTC)
         try:
-            text = replace(backups, cluster=step.cluster).recover(plan.at, place, is_approved=bool(approved_by))
-            if ours and ours.stack and backups.store is StoreName.POSTGRESQL:
-                live.start_postgres(ours.stack)
-                text = f"{live.without_start_hint(text)}; the embedded server is running on it"
-            outcomes.append(Recovered(backups.store, step.place, True, f"{backups.store}: {text}"))
-        except errors.TieringError as exc:
-            outcomes.append(Recovered(backups.store, step.place, False, f"{backups.store}: FAILED: {exc}"))
-    order = [(backups.store, planned[backups.store, backups.source].place) for backups, _ in chosen]
-    return _finish(sorted(outcomes, key=lambda one: order.index((one.store, one.place))), ours, actor, erase_again)
+            held.enter_context(take(vault, LEASE, actor, now, LEASE_EXPIRES_AFTER, awaits_expiry=True))
+        except errors.LeaseHeld:
+            raise
+        except errors.TieringError as exc:  # a recovery kit may only be allowed to read
+            log.warning("make sure that no other recovery is running: its lease cannot be written: %s", exc.cause)
+        for backups, place in chosen:
+            step = planned[backups.store, backups.source]
+            occupant = backups.occupant(place)
+            if occupant and (not approved_by or not step.occupant):
+                hint = f"Approve it with {plan.phrase!r}." if step.occupant else "Run the recovery again."
+                raise errors.HeldError("recover", backups.store, f"{step.place} is not empty: {occupant}", hint)
+        approval = f"approved by {approved_by}" if approved_by else "needs no approval: all destinations are empty"
+        log.warning("recovery to %s %s", plan.moment, approval)
+        yield RecoveryRun(chosen, plan, approved_by)
 
 
-def _finish(done: list[Recovered], ours: live.Live | None, actor: str, erase_again: live.EraseAgain) -> Outcome:
+def _finish(done: list[Recovered], ours: live.Live | None, actor: str, erase_again: live.EraseAgain) -> RecoveryOutcome:
     """Reconcile the configured stores if all are restored and running; otherwise say what remains to be done."""
     touched = ours.stores if ours else frozenset()
     is_braked = not touched.isdisjoint(live.RECONCILED)
     if ours is None or not touched or ours.is_waiting or not all(one.is_good for one in done):
         if is_braked:
-            return Outcome(done, notes=(f"The stores are not reconciled yet: {HELD_BACK}.",))
+            return RecoveryOutcome(done, notes=(f"The stores are not reconciled yet: {HELD_BACK}.",))
         is_relevant = any(one.is_good and one.store in live.RECONCILED for one in done)
-        return Outcome(done, notes=(f"If these stores replace the configured ones, {HELD_BACK}.",) * is_relevant)
+        return RecoveryOutcome(
+            done, notes=(f"If these stores replace the configured ones, {HELD_BACK}.",) * is_relevant
+        )
     try:
         with live.opened(ours.settings) as stores:
             if is_braked:
-                return Outcome(done, live.resume(stores, datetime.now(UTC), actor, erase_again))
+                return RecoveryOutcome(done, live.resume(stores, datetime.now(UTC), actor, erase_again))
             invalidate_cache(stores)
     except errors.TieringError as exc:
         remains = f"The stores are restored, but {HELD_BACK}" if is_braked else "The cache may have outdated values"
-        return Outcome(done, notes=(f"{remains}: {exc}",))
-    return Outcome(done)
+        return RecoveryOutcome(done, notes=(f"{remains}: {exc}",))
+    return RecoveryOutcome(done)
 
 
 def _timelines(windows: Sequence[Window]) -> str:
@@ -266,4 +293,6 @@ def _chosen(
         if not place.startswith(schemes := SCHEMES.get(known[name].store, ("",))):
             hint = f"Name a running server, as {schemes[0]}… or env:NAME."
             raise errors.BadArgument("recover", name, "its destination is not a URL", hint)
+    if len({known[name].subject for name in into}) < len(into):
+        raise errors.BadArgument("recover", ", ".join(into), "a source has two destinations", "Name each source once.")
     return [(known[name], place) for name, place in into.items()]

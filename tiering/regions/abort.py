@@ -17,7 +17,8 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.model.regions import AbortPlan
-from tiering.regions.failover import AGAIN_SECONDS, Failover, retried
+from tiering.regions.candidate import AGAIN_SECONDS, retried
+from tiering.regions.failover import Failover
 from tiering.regions.journal import Journal
 from tiering.regions.lease import Tenure
 from tiering.regions.plan.abort import Entry, Event, is_aborted, plan_abort

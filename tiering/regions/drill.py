@@ -29,8 +29,9 @@ from tiering.model.regions import Copy, Picture, RegionPolicy, Role
 from tiering.model.text import plural
 from tiering.recovery.run import Findings
 from tiering.regions.buckets import why_unmirrored
+from tiering.regions.candidate import Candidate
 from tiering.regions.config import find_regions, load_places
-from tiering.regions.failover import Candidate, Failover, open_failover
+from tiering.regions.failover import Failover, open_failover
 from tiering.regions.lease import TTL, RegionLease
 from tiering.regions.mirror import Mirror, mirrors_of
 from tiering.regions.preflight import find_obstacles

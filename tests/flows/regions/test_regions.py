@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
+from prefect import State
 from prefect.client.orchestration import get_client
+from prefect.settings import PREFECT_API_URL, temporary_settings
 
 from deployments.events import emit_alert_events
 from flows.regions import ALONE, failback, failover, region_drill, replication
-from tests.flows.world import answered, artifact, environment
+from tasks.drill import APPROVAL_ATTEMPTS
+from tests.flows.late_approval import approve_late
+from tests.flows.world import answered, artifact, environment, upstream_tasks
+from tests.stores.faulty_proxy import Fault, FaultyProxy
 from tiering.embedded import Stack
 from tiering.model.regions import Step
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import evaluate
 from tiering.monitor.plan.notices import Notification
+from tiering.regions.candidate import open_candidate
 from tiering.regions.config import read_region_policy
-from tiering.regions.failover import open_candidate, open_failover
+from tiering.regions.failover import exclude_other_runs, open_failover
+from tiering.regions.journal import Journal
 from tiering.settings import Settings, load_settings
 
 pytestmark = pytest.mark.slow
@@ -66,16 +74,51 @@ def test_failover_waits_for_the_confirmation_phrase(lost: Settings) -> None:
         assert one.lease.current() is None
         return "yes"
 
-    state = answered(lambda: failover(WEST, return_state=True), answer_wrongly)
+    state = answered(lambda: failover(WEST, return_state=True), *[answer_wrongly] * APPROVAL_ATTEMPTS)
     assert state.is_cancelled(), state.message
     assert one.lease.current() is None
     state = answered(lambda: failover(WEST, return_state=True), lambda phrase: phrase)
     assert state.message == f"{WEST} has replaced {EAST}, approved by Ada; reconciled: the stores agree"
     assert getattr(one.lease.current(), "region", "") == WEST
+    assert state.result().epoch == 1
+    graph = upstream_tasks(state, 12)
+    assert graph["promote postgresql/main"] == ["let replicas catch up"]
+    assert graph["write to mongodb/main"] == ["promote cache", "promote mongodb/main"]
     state = replication(return_state=True)
     assert state.is_failed()
     assert f"{EAST}: postgresql/main" in (state.message or "")
     assert {row["role"] for row in artifact("regions") if row["region"] == WEST} == {"primary"}
+
+
+def test_a_second_failover_is_refused_while_one_runs(lost: Settings) -> None:
+    first = open_failover(lost, read_region_policy(lost.policies), WEST, print)
+    with exclude_other_runs(first, "the first run"):
+        state = answered(lambda: failover(WEST, return_state=True), lambda phrase: phrase)
+    assert state.is_failed()
+    assert "the first run has held it" in (state.message or "")
+    assert first.lease.current() is None
+
+
+def test_failover_needs_no_prefect_server_after_the_approval(
+    lost: Settings, prefect_environment: dict[str, str]
+) -> None:
+    """Its database may be on the server that is fenced. The link to it is cut while the witness takes the lease."""
+    watched = open_failover(lost, read_region_policy(lost.policies), WEST, print)
+    with closing(FaultyProxy(prefect_environment["PREFECT_API_URL"])) as link, ExitStack() as outage:
+        witness = Path(lost.policies).with_name(f".env.{WITNESS}")
+        with closing(FaultyProxy(lost.s3_url)) as witness_link:
+            witness.write_text(witness.read_text().replace(lost.s3_url, witness_link.url))
+            witness_link.before[b"failover-run/0"] = lambda: outage.enter_context(link.fault(Fault()))
+            witness_link.before[b"lease/failover-run/0000000001/closed"] = outage.close
+
+            def run() -> State[Any]:
+                with temporary_settings({PREFECT_API_URL: f"{link.url}/api"}):
+                    return failover(WEST, return_state=True)
+
+            state = answered(run, lambda phrase: phrase)
+            assert not witness_link.before
+    assert state.is_completed(), state.message
+    assert Journal(watched.lease.witness, 1).read("told")
 
 
 class Killed(BaseException):
@@ -94,7 +137,7 @@ def test_killed_failover_resumes_without_a_second_approval(lost: Settings) -> No
     state = failover(WEST, return_state=True)
     assert state.message == f"{WEST} has replaced {EAST}, approved by Grace; reconciled: the stores agree"
     # That failover is complete, so its approval does not apply to a new one.
-    assert answered(lambda: failover(WEST, return_state=True), lambda phrase: "no").is_cancelled()
+    assert answered(lambda: failover(WEST, return_state=True), lambda phrase: None).is_cancelled()
 
 
 def test_lag_alert_fires_and_starts_the_replication_flow(prefect: None) -> None:
@@ -117,3 +160,10 @@ def test_lag_alert_fires_and_starts_the_replication_flow(prefect: None) -> None:
         body = {"deployments": {"id": {"any_": [deployment]}}}
         (run,) = client.request("POST", "/flow_runs/filter", json=body).json()
         client.request("DELETE", f"/flow_runs/{run['id']}")  # or the worker of another test would run it
+
+
+def test_failover_is_approved_after_two_lease_renewals(
+    lost: Settings, prefect_environment: dict[str, str], tmp_path: Path
+) -> None:
+    ended = approve_late(prefect_environment, tmp_path, "failover/on-demand", {"to": WEST})
+    assert ended.message == f"{WEST} has replaced {EAST}, approved by Ada; reconciled: the stores agree"

@@ -1,0 +1,53 @@
+"""Inspect the configured stores, to find those that a recovery has to restore. Nothing is written."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from tiering import errors
+from tiering.backup.interface import StoreBackups
+from tiering.backup.lake.backups import IN_PLACE, buckets_of
+from tiering.backup.lake.take import inventory
+from tiering.backup.lake.upload import find_lost_buckets
+from tiering.backup.sources import sources_of
+from tiering.model.backup import StoreName
+from tiering.recovery.plan.destinations import SourceHealth, SourceStatus
+from tiering.settings import Settings
+from tiering.stores.postgres.connection import Postgres, fetch
+
+
+def inspect_source(settings: Settings | None, backups: StoreBackups) -> SourceStatus:
+    """Find the condition of a source. `settings` is None on a machine that has only the recovery kit."""
+    store, source = backups.store, backups.source
+    if settings is None or source not in sources_of(settings, store):
+        return SourceStatus(store, source, SourceHealth.UNCONFIGURED)
+    in_place = {
+        StoreName.MONGODB: f"env:TIERING_{'WARM' if source == 'warm' else 'HOT'}_MONGO_URL",
+        StoreName.REDIS: "env:TIERING_REDIS_URL",
+        StoreName.LAKE: IN_PLACE,
+    }
+    try:
+        health = SourceHealth.IN_SERVICE if _has_data(settings, backups) else SourceHealth.EMPTY
+    except errors.TieringError:
+        health = SourceHealth.UNREACHABLE
+    return SourceStatus(store, source, health, in_place.get(store, ""))
+
+
+def _has_data(settings: Settings, backups: StoreBackups) -> bool:
+    url = sources_of(settings, backups.store)[backups.source]
+    match backups.store:
+        case StoreName.POSTGRESQL:
+            with (
+                closing(Postgres(url, backups.subject)) as database,
+                database.transaction("inspect", backups.subject, read_only=True) as connection,
+            ):
+                return bool(fetch(connection, "SELECT to_regnamespace('tiering') IS NOT NULL")[0][0])
+        case StoreName.MONGODB | StoreName.REDIS:
+            return bool(backups.occupant(url.get_secret_value()))
+        case StoreName.LAKE:
+            _, versions = inventory(backups.catalogue.vault, backups.newest().backup)
+            used = {version.bucket for version in versions if version.is_current}
+            return not used.intersection(find_lost_buckets(versions, buckets_of(settings)))
+        case StoreName.APPLICATION_DATA:
+            return bool(backups.occupant(str(settings.app_data_dir)))
+    return True  # the configuration, which this process has read

@@ -1,0 +1,101 @@
+"""Choose what a recovery restores after an incident, and where to.
+
+Files and PostgreSQL go to new directories, so they replace nothing. MongoDB and Redis need a running server and go to
+the configured one: after an outage only if that is empty, because its data is newer than any backup. The lake is
+repaired in place, and only if it is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from tiering import errors
+from tiering.model.backup import StoreName
+from tiering.model.recovery import Destinations, Incident, Recovery
+
+DIRECTORIES = (StoreName.POSTGRESQL, StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
+STOP_WRITERS = "stop the applications and `tiering heartbeat` before you approve: configured servers are overwritten."
+
+
+class SourceHealth(StrEnum):
+    """The condition of the configured server, bucket or directory of a source."""
+
+    IN_SERVICE = "it responds and has data"
+    EMPTY = "it has no data"
+    UNREACHABLE = "it does not respond"
+    UNCONFIGURED = "this worker's settings do not name it"
+
+
+@dataclass(frozen=True, slots=True)
+class SourceStatus:
+    """A source that has backups. `in_place` is the destination that stands for its configured server or buckets."""
+
+    store: StoreName
+    source: str
+    health: SourceHealth
+    in_place: str = ""
+
+    @property
+    def subject(self) -> str:
+        """Its name in a recovery."""
+        return f"{self.store}/{self.source}"
+
+
+def choose_destinations(
+    statuses: Sequence[SourceStatus],
+    incident: Incident,
+    recovery: Recovery,
+    stores: Collection[StoreName],
+    into: Mapping[str, str],
+    directory: str,
+) -> Destinations:
+    """Choose the sources to restore and their destinations.
+
+    Args:
+        statuses: the sources that have backups.
+        incident: what has happened.
+        recovery: whether the policy recovers all stores after this incident, or only those that failed.
+        stores: restore these, whatever their condition. With `into`, they replace the choice by incident.
+        into: the destinations that the operator has chosen.
+        directory: the parent of the new directories.
+
+    Raises:
+        BadArgument: one of `stores` has no backups or no usable destination, or no failed store has one.
+    """
+    if unknown := [store for store in stores if not any(status.store is store for status in statuses)]:
+        raise errors.BadArgument("recover", unknown[0], "it has no backups", "`tiering backups` lists the backups.")
+    is_side_copy = incident is Incident.PERFORMANCE_DEGRADATION and recovery is Recovery.PARTIAL
+    if is_side_copy and not stores and not into:
+        stores = {status.store for status in statuses} & {StoreName.POSTGRESQL}
+    is_full = recovery is Recovery.FULL
+    chosen, warnings, obstacles = dict(into), list[str](), list[str]()
+    for status in statuses:
+        is_named = status.store in stores
+        if status.store in into or status.subject in into or ((stores or into) and not is_named):
+            continue
+        if not (is_named or is_full or status.health in (SourceHealth.EMPTY, SourceHealth.UNREACHABLE)):
+            continue
+        if status.store in DIRECTORIES:
+            chosen[status.subject] = f"{directory}/{status.store}-{status.source}"
+        elif is_side_copy or status.health in (SourceHealth.UNREACHABLE, SourceHealth.UNCONFIGURED):
+            cause = "a read copy needs a server of its own" if is_side_copy else status.health
+            hint = f"Start an empty server, and give its URL in `into` as {status.subject}."
+            if is_named:
+                raise errors.BadArgument("recover", status.subject, cause, hint)
+            obstacles.append(f"{status.subject} is NOT recovered: {cause}. {hint}")
+        elif is_named or status.health is SourceHealth.EMPTY or _is_rolled_back(status.store, incident):
+            chosen[status.subject] = status.in_place
+            if status.health is SourceHealth.IN_SERVICE and status.store is not StoreName.LAKE:
+                warnings.append(STOP_WRITERS)
+        else:
+            warnings.append(f"{status.subject} is left as it is: {status.health}. To restore it, name it in `stores`.")
+    if obstacles and not chosen:
+        raise errors.BadArgument("recover from", incident, " ".join(obstacles).removesuffix("."))
+    return Destinations(chosen, tuple(dict.fromkeys([*obstacles, *warnings])), is_side_copy)
+
+
+def _is_rolled_back(store: StoreName, incident: Incident) -> bool:
+    """Return whether an incident calls for replacing a healthy server. The lake's objects never change."""
+    return incident is Incident.DATA_CORRUPTION and store is not StoreName.LAKE

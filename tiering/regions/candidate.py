@@ -1,0 +1,155 @@
+"""The stores of the region that a failover promotes: how each is promoted, and verified by a first write."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+from tiering import errors
+from tiering.model.recovery import Beat
+from tiering.model.regions import RegionPolicy, Role
+from tiering.regions.config import load_places, open_bucket
+from tiering.regions.servers import (
+    elasticache_of,
+    manual_stores,
+    mongo_servers,
+    postgres_fence,
+    postgres_servers,
+    promoter_of,
+)
+from tiering.regions.stores.mongo import RegionMembers
+from tiering.regions.stores.redis import RegionRedis
+from tiering.settings import RegionSettings, Settings
+from tiering.stores.mongo.documents import Documents
+from tiering.stores.operators.aws import POLL_SECONDS
+from tiering.stores.postgres.connection import Postgres
+from tiering.stores.postgres.standby import is_standby, promote, role_of
+from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats, PostgresBeats, RedisBeats
+
+AGAIN_SECONDS = 0.5
+NEWEST = 60
+TRIES = 60
+"""Attempts at the first write: a Redis Cluster needs some time to agree on its new masters."""
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """The stores of the region to promote.
+
+    Attributes:
+        promote: promotes each database; idempotent.
+        ledgers: the heartbeats of each store, reached the way applications reach it.
+        settle: work that can wait until applications are served again.
+        manual: for each database that a person promotes, whether that is done.
+        cache: promotes the cache and verifies it with a heartbeat. Its failure is only a warning.
+    """
+
+    promote: Mapping[str, Callable[[], None]]
+    ledgers: Sequence[BeatLedger]
+    settle: Callable[[], None] = lambda: None
+    manual: Mapping[str, Callable[[], bool]] = field(default_factory=dict)
+    cache: Callable[[Beat], None] = lambda _: None
+
+
+@contextmanager
+def open_candidate(
+    settings: Settings, policy: RegionPolicy, to: str, *, is_planned: bool = False
+) -> Iterator[Candidate]:
+    """Open the stores of the region to promote. `is_planned`: the old primary is up and hands over gracefully."""
+    region = load_places(settings, policy).get(to)
+    if region is None:
+        raise errors.SettingsError("fail over to", to, "its stores are not configured", f"Create .env.{to}.")
+    steps: dict[str, Callable[[], None]] = {}
+    is_promoted: dict[str, Callable[[], bool]] = {}
+    ledgers: list[BeatLedger] = []
+    with ExitStack() as until_end:
+        for source, url in postgres_servers(region).items():
+            database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
+            steps[name] = partial(_promote_postgres, database, region, source, is_planned)
+            is_promoted[name] = partial(lambda server: not is_standby(server), database)
+            ledgers.append(PostgresBeats(name, database))
+        for source, url in mongo_servers(region).items():
+            members = until_end.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
+            steps[name] = members.take_over
+            is_promoted[name] = partial(lambda there: there.most_advanced().is_primary, members)
+            ledgers.append(MongoBeats(name, until_end.enter_context(closing(Documents(url, name)))))
+        if region.s3_url is not None:
+            ledgers.append(ObjectBeats("application_data/main", open_bucket(region, region.files_bucket)))
+        manual = {name: is_promoted[name] for name in manual_stores(region)}
+        cache = partial(_promote_cache, region, is_planned)
+        yield Candidate(steps, ledgers, partial(_move_redis_elections, region), manual, cache)
+
+
+def _promote_postgres(database: Postgres, region: RegionSettings, source: str, is_planned: bool) -> None:
+    promoter = promoter_of(region, source)
+    promote(database, promoter, is_planned=is_planned)
+    if role_of(database, promoter)[0] is not Role.PRIMARY:  # still fenced from its last tenure as the primary
+        retried(partial(postgres_fence(region, source, database.url).allow_writes, lambda: None))
+
+
+def _promote_cache(region: RegionSettings, is_planned: bool, beat: Beat) -> None:
+    if region.redis_url is None:
+        return
+    if group := elasticache_of(region):
+        group.promote()
+    else:
+        with closing(RegionRedis(region.redis_url)) as redis:
+            _promote_redis(redis, is_planned)
+    with closing(RedisBeats("redis/main", region.redis_url)) as ledger:
+        write_and_read(ledger, beat)
+
+
+def _promote_redis(redis: RegionRedis, is_planned: bool) -> None:
+    try:
+        redis.refresh()
+    except errors.Unsupported:
+        redis.stop_replicating()
+        return
+    _, problem = redis.role()
+    try:
+        redis.take_over(is_planned=is_planned)
+    except errors.TieringError:
+        if not is_planned:
+            raise
+        redis.refresh()
+        redis.take_over()  # a master does not hand over, so its last writes are lost
+    if problem:
+        raise errors.StoreUnavailable("promote", "Redis", problem)
+
+
+def _move_redis_elections(region: RegionSettings) -> None:
+    if region.redis_url and not elasticache_of(region):
+        with suppress(errors.Unsupported), closing(RegionRedis(region.redis_url)) as redis:
+            redis.refresh()
+            redis.elect_here()
+
+
+def retried(action: Callable[[], None]) -> None:
+    """Repeat an action for as long as an operator is busy with another change, within a limit."""
+    for _ in range(TRIES):
+        with suppress(errors.CommitConflict):
+            return action()
+        time.sleep(POLL_SECONDS)
+    return action()
+
+
+def write_and_read(ledger: BeatLedger, beat: Beat) -> None:
+    """Verify that a store accepts writes: start a new heartbeat chain in it and read that back.
+
+    Raises:
+        VerificationError: the store responds but does not return the heartbeat.
+    """
+    for attempt in range(TRIES):
+        try:
+            ledger.append([beat])
+            if beat in ledger.read(NEWEST):
+                return
+        except errors.TransientError:
+            if attempt == TRIES - 1:
+                raise
+        time.sleep(AGAIN_SECONDS)
+    hint = "Do not send applications to it. Check its server log, then run this again."
+    raise errors.VerificationError("write to", ledger.name, "a write could not be read back", hint)
