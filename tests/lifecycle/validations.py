@@ -7,6 +7,7 @@ from datetime import timedelta
 from tests.text.difficult import TEXTS
 from tiering.lifecycle.checkpoints.gx import prepare
 from tiering.model import State, Transition, Unit
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord
 
 HOSTILE = (
@@ -17,7 +18,7 @@ HOSTILE = (
 
 def move_of(dataset, begin, transition=Transition.HOT_TO_WARM):
     unit = Unit(dataset, begin, begin + timedelta(days=1))
-    return MoveRecord(0, unit, transition, State.SEALED, "", "", {}, 0, 0, 0, 0, {}, "", "", 0)
+    return MoveRecord(0, unit, transition, State.SEALED, "", "", MoveDetails(), 0, 0, 0, 0, {}, "", "", 0)
 
 
 def validated():

@@ -22,7 +22,7 @@ from tiering.lifecycle.documents import places, rehydrate, trash, warm_to_cold
 from tiering.lifecycle.documents.collections import unseen
 from tiering.lifecycle.documents.places import Place
 from tiering.lifecycle.work import Work, require_equal, require_no_hold
-from tiering.model import Dataset, State, Tier, TimeFormat, Unit
+from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.document_time import TimeField
 from tiering.policy.spans import unit_of
 from tiering.stores.bson.batches import RawBatch, digests, ids
@@ -39,7 +39,7 @@ IDS_AT_ONCE = 1000
 def _trash(work: Work) -> Place:
     """Return the collection that keeps the deleted documents of all the delete's units."""
     return replace(
-        documents.hot_of(work), collection=f"trash_{work.dataset.name}_{work.record.details['delete']}_deleted"
+        documents.hot_of(work), collection=f"trash_{work.dataset.name}_{work.record.details.delete_number}_deleted"
     )
 
 
@@ -232,7 +232,7 @@ def give_back(work: Work, connection: Connection, item: TrashRecord, home: UnitR
     place, hot = trash.open_trash(work.stores, work.dataset, item), documents.hot_of(work)
     if place is None:  # the delete was killed before it removed any
         return 0
-    then = TimeFormat(work.record.details.get("time_format", TimeFormat.DATE)), work.record.details.get("time_zone", "")
+    then = work.record.details.time_format, work.record.details.time_zone
     place = replace(place, time_field=TimeField(work.dataset.time_column, *then))  # the policy may have changed since
     stored: set[bytes] = set()
     if home and home.tier is Tier.COLD:

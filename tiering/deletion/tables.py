@@ -17,6 +17,7 @@ from tiering.lifecycle.tables.undo import in_hot, trashed_names
 from tiering.lifecycle.work import Work, fingerprint_of, verify_copy
 from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger import trash as ledger
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord, fingerprint_to_json
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
@@ -29,7 +30,7 @@ from tiering.stores.warm.rehydrate import forget_copy
 
 def trash_of(work: Work) -> tuple[str, str]:
     """Return the store and the name of the table that keeps the unit's deleted rows."""
-    return "hot", tables.trash_table(work.unit, work.record.details["delete"], "deleted")
+    return "hot", tables.trash_table(work.unit, work.record.details.delete_number, "deleted")
 
 
 def _rows(work: Work, connection: Connection, columns: Sequence[Column] = ()) -> Rows:
@@ -92,7 +93,7 @@ def rewrite(work: Work, target: Target, old: UnitRecord) -> tuple[MoveRecord, in
         verify_copy(f"{subject} (remaining rows)", others, left, old.size_bytes)
     written = lake_file.verify_object(work, identifier(stage), stored) if is_written else None
     count = _keep(work, gone)
-    return work.verified(details={"fingerprint": written and fingerprint_to_json(written)}), count
+    return work.verified(details=MoveDetails(fingerprint=fingerprint_to_json(written) if written else None)), count
 
 
 def _keep(work: Work, gone: str) -> int:

@@ -42,15 +42,15 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
     held = {hold.begin for hold in stores.ledger.holds(dataset.name)}
     listed = []
     for item, move in zip(items, stores.ledger.moves_of([item.move_id for item in items]), strict=True):
-        if move.details.get("given_back"):
+        if move.details.is_given_back:
             continue
         tier, name, refusal = tiers.get(item.begin, Tier.HOT), plan.name_of(move.unit), ""
-        if tier is Tier.EXPIRED and move.details["tier"] != Tier.EXPIRED:
+        if tier is Tier.EXPIRED and move.details.tier != Tier.EXPIRED:
             refusal = "it has expired since; undo the expiry first"
         until = None if held & {None, item.begin} else add(item.trashed_at, stores.policies.undo_window)
         one = Undoable(
-            name, item.begin, move.move_id, Transition.DELETE, item.trashed_at, tier, tier, move.details["selected"],
-            until, refusal=refusal, delete=move.details["delete"],
+            name, item.begin, move.move_id, Transition.DELETE, item.trashed_at, tier, tier, move.details.selected_count,
+            until, refusal=refusal, delete=move.details.delete_number,
         )  # fmt: skip
         listed.append(one)
     return sorted(listed, key=lambda one: (one.begin, one.move_id))
@@ -114,5 +114,5 @@ def _give_back(work: Work, reason: str) -> int:
             readable.require_readable(stores, home, work.now)
         count: int = EFFECTS[work.dataset.form].give_back(work, connection, item, home)
         deletes.mark_given_back(connection, work.record)
-        work.audit(connection, "undo", delete=work.record.details["delete"], rows=count, reason=reason)
+        work.audit(connection, "undo", delete=work.record.details.delete_number, rows=count, reason=reason)
     return count

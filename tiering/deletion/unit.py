@@ -26,7 +26,8 @@ from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.work import Work, require_no_hold, retrying
 from tiering.model import Form, State, Tier, TimeFormat, Transition
 from tiering.stores.ledger import trash
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, before_of
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding
 from tiering.stores.ledger.units import audit, units
 from tiering.stores.ledger.validations import forget_samples
 from tiering.stores.opening import Stores
@@ -92,16 +93,17 @@ def _begin(request: Request, target: Target) -> tuple[Work, UnitRecord | None] |
         if not (home and effects.has_unretired_source(request, connection, home.unit)):
             is_stored = home is not None and home.tier is not Tier.EXPIRED
             unit = replace(home.unit, generation=home.unit.generation + is_stored) if home else target.unit
-            details = {"delete": request.number, "selected": len(target.keys), "tier": home.tier if home else Tier.HOT}
+            tier = home.tier if home else Tier.HOT
+            details = MoveDetails(delete_number=request.number, selected_count=len(target.keys), tier=tier)
             if dataset.time_format is not TimeFormat.DATE:  # an undo reads the trash by it
-                details |= {"time_format": dataset.time_format, "time_zone": dataset.time_zone}
+                details |= MoveDetails(time_format=dataset.time_format, time_zone=dataset.time_zone)
             state, source = State.SEALED if is_stored else State.COMMITTED, f"hot.{dataset.name}"
             record = trash.insert_move(connection, unit, Transition.DELETE, state, source, details)
             work = request.work(record)
             require_no_hold(work, connection, "delete from")
             work.trash(connection, *effects.trash_of(work))
             forget_samples(connection, unit)
-            work.audit(connection, "delete", **details, reason=request.reason)
+            work.audit(connection, "delete", **details.to_json(), reason=request.reason)
             return work, home
     lifecycle.finish_open(stores, dataset, request.now, request.actor)
     raise errors.CommitConflict("delete from", target.unit.name, "its last move has not finished", "Run it again.")
@@ -125,7 +127,7 @@ def _rewrite(work: Work, target: Target, old: UnitRecord) -> tuple[int, UnitReco
         with work.commit() as connection:
             require_no_hold(work, connection, "delete from")
             done = work.at(effects.commit(work, connection, old))
-            done.advance(connection, State.COMMITTED, source=old.location, details=before_of(old))
+            done.advance(connection, State.COMMITTED, source=old.location, details=superseding(old))
             work.audit(connection, "delete-rewrite", rows_before=old.row_count, rows=record.row_count, tier=old.tier)
             return _home(connection, target)
 

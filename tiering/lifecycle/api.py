@@ -109,7 +109,7 @@ def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> 
         return 0
     committed = stores.ledger.moves(dataset.name, [State.COMMITTED])
     if dataset.form is Form.DOCUMENTS:
-        committed = [record for record in committed if record.details.get("unsettled")]
+        committed = [record for record in committed if record.details.has_unretired_source]
         for record in committed:
             run_moves(stores, [record.move_id], now, owner, [Step.COMMIT])
         return len(committed)
@@ -146,7 +146,7 @@ def _receipt(record: MoveRecord) -> Receipt:
         checkpoints_passed=record.checkpoints_passed,
         problem=record.problem,
         stage_seconds=tuple(sorted(record.stage_seconds.items())),
-        has_validation=bool(record.details.get("has_validation")),
+        has_validation=record.details.has_validation,
     )
 
 
@@ -155,7 +155,7 @@ def read_verdict(stores: Stores, dataset: Dataset, span: Range, now: datetime) -
     leaving = (Transition.HOT_TO_WARM, Transition.MERGE)
     # Moves first: one that commits in between is then found in its new tier.
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
-    checked = {move.unit.begin for move in moves if move.transition in leaving and move.details.get("checked")}
+    checked = {move.unit.begin for move in moves if move.transition in leaving and move.details.is_checked}
     residences, newest = survey(stores, dataset)
     plan = plan_moves(dataset, residences, newest, now, leaving, pins_of(stores, dataset, now))
     return verdict_of(span.limit(plan), residences, checked)

@@ -12,8 +12,9 @@ from tiering import errors
 from tiering.lifecycle.plan.storage_class import RANKS, next_class
 from tiering.lifecycle.readable import UNREADABLE, is_out_of_lake, object_of
 from tiering.lifecycle.work import Work
-from tiering.model import State, StorageClass, Tier
+from tiering.model import State, Tier
 from tiering.stores.lake.compact import change_files
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.objects import put_objects
 from tiering.stores.ledger.records import MoveRecord
 
@@ -29,7 +30,7 @@ def seal(work: Work) -> MoveRecord:
         target=unit.location,
         row_count=unit.row_count,
         bytes_before=unit.size_bytes,
-        details={"storage_class": wanted, "class_before": unit.storage_class},
+        details=MoveDetails(storage_class=wanted, class_before=unit.storage_class),
     )
 
 
@@ -37,10 +38,10 @@ def copy(work: Work) -> MoveRecord:
     """Change the object's storage class, unless an earlier attempt already did."""
     objects, key = work.stores.objects, work.stores.key(work.record.source)
     stat = objects.stat(key)
-    wanted = StorageClass(work.record.details["storage_class"])
-    if stat.storage_class != wanted and RANKS[wanted] > RANKS[StorageClass(work.record.details["class_before"])]:
+    wanted = work.record.details.storage_class
+    if stat.storage_class != wanted and RANKS[wanted] > RANKS[work.record.details.class_before]:
         stat = objects.change_class(key, wanted, stat.etag, keep_source=True)
-    created = {"etag": stat.etag, "key": key}
+    created = MoveDetails(etag=stat.etag, object_key=key)
     return work.advance_and_commit(State.COPIED, bytes_after=stat.size, details=created)
 
 
@@ -50,8 +51,8 @@ def verify(work: Work) -> MoveRecord:
     Raises:
         CorruptCopy: the size, hash or storage class is not the expected one.
     """
-    unit, wanted = work.home(Tier.COLD), work.record.details["storage_class"]
-    stat = work.stores.objects.finish_change(work.record.details["key"])
+    unit, wanted = work.home(Tier.COLD), work.record.details.storage_class
+    stat = work.stores.objects.finish_change(work.record.details.object_key)
     actual = (stat.storage_class, stat.size, stat.sha256 or unit.sha256)
     if actual != (wanted, unit.size_bytes, unit.sha256):
         raise errors.CorruptCopy(
@@ -68,11 +69,11 @@ def commit(work: Work) -> MoveRecord:
     """Record the storage class. A deep-archived object is removed from the Iceberg table in the same transaction."""
     stores, name, details = work.stores, work.dataset.name, work.record.details
     unit = work.home(Tier.COLD)
-    wanted = StorageClass(details["storage_class"])
+    wanted = details.storage_class
     with work.commit() as connection:
         if wanted is UNREADABLE and not is_out_of_lake(unit):
             change_files(connection, stores.lake, name, remove=[unit.location])
         stores.ledger.put_unit(connection, replace(unit, storage_class=wanted))
-        put_objects(connection, [object_of(stores, unit, details["etag"], wanted)])
-        work.audit(connection, "archive", object=unit.location, storage_class=wanted, before=details["class_before"])
+        put_objects(connection, [object_of(stores, unit, details.etag, wanted)])
+        work.audit(connection, "archive", object=unit.location, storage_class=wanted, before=details.class_before)
         return work.advance(connection, State.COMMITTED)

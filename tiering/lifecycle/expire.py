@@ -15,7 +15,8 @@ from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.lifecycle.work import Work, require_no_hold
 from tiering.model import Form, State, StorageClass, Tier
 from tiering.stores.lake.compact import change_files, lock_publisher
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, before_of, fingerprint_to_json
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding
 from tiering.stores.ledger.superseded import clear_superseded
 from tiering.stores.ledger.validations import forget_results
 from tiering.stores.postgres import partitions as tables
@@ -37,7 +38,7 @@ def copy(work: Work) -> MoveRecord:
         record_format(work.stores, work.dataset, work.unit, batch)
         with documents.fenced(work):
             trash.documents.insert_missing(trash.collection, batch)
-    details = {"print": fingerprint_to_json(tally.fingerprint), "late": True}
+    details = MoveDetails(copied_fingerprint=fingerprint_to_json(tally.fingerprint))
     return work.advance_and_commit(
         State.COPIED, row_count=tally.fingerprint.row_count, bytes_before=tally.size_bytes, details=details
     )
@@ -59,10 +60,10 @@ def commit(work: Work) -> MoveRecord:
         unit = work.home()
         if unit.tier is Tier.COLD:
             _retire_object(work, connection, unit)
-        details = before_of(unit)
+        details = superseding(unit)
         if work.dataset.form is Form.DOCUMENTS:
             _retire_documents(work, connection, unit)
-            details |= {"unsettled": unit.tier is Tier.EXPIRED or None}
+            details |= MoveDetails(has_unretired_source=unit.tier is Tier.EXPIRED or None)
         elif unit.tier is Tier.EXPIRED:
             _retire_late_rows(work, connection)
         elif unit.tier is not Tier.COLD:

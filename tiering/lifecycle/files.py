@@ -22,6 +22,7 @@ from tiering.model import Dataset, Residence, State, StorageClass, Tier, Transit
 from tiering.model.text import plural
 from tiering.policy.spans import unit_of
 from tiering.stores.ledger import catalogue as backup_rows
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.objects import ObjectRecord, forget_objects, list_objects, put_objects
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
 from tiering.stores.ledger.survey import homes, lease_owners
@@ -167,7 +168,7 @@ def seal(work: Work) -> MoveRecord:
             source=stores.files.location(dataset.prefix),
             row_count=len(records),
             bytes_before=sum(record.size for record in records),
-            details={"storage_class": wanted, "class_before": current},
+            details=MoveDetails(storage_class=wanted, class_before=current),
         )
 
 
@@ -205,7 +206,7 @@ def copy(work: Work) -> MoveRecord:
     """Change the class of every object that is still in a warmer one. A retry continues with the rest."""
     if work.record.transition is Transition.EXPIRE:
         return work.advance_and_commit(State.COPIED)
-    wanted = StorageClass(work.record.details["storage_class"])
+    wanted = work.record.details.storage_class
     todo = [r for r in _sealed(work) if RANKS[known_class(r.storage_class)] < RANKS[wanted]]
     least = BILLED_BYTES_MIN.get(wanted, 0)
     if 2 * sum(record.size for record in todo) < least * len(todo):
@@ -234,7 +235,7 @@ def verify(work: Work) -> MoveRecord:
     """
     if work.record.transition is Transition.EXPIRE:
         return work.advance_and_commit(State.VERIFIED)
-    wanted = StorageClass(work.record.details["storage_class"])
+    wanted = work.record.details.storage_class
     kept: list[ObjectRecord] = []
     for chunk in _chunks(_sealed(work)):
         checked = _map_parallel(chunk, lambda record: _finished(work, record))
@@ -270,11 +271,11 @@ def commit(work: Work) -> MoveRecord:
 
     record, details = work.record, work.record.details
     location = work.stores.files.location(work.dataset.prefix)
-    now_in = StorageClass(details["storage_class"])
+    now_in = details.storage_class
     with work.commit() as connection:
         if record.transition is Transition.EXPIRE:
             require_no_hold(work, connection)
-            was = StorageClass(details["class_before"])
+            was = details.class_before
             last = UnitRecord(work.unit, Tier.EXPIRED, location, False, 0, 0, storage_class=was)
             work.stores.ledger.put_unit(connection, last)
             work.trash(connection, "files", f"{location}#{work.unit}", record.bytes_before)
@@ -284,7 +285,7 @@ def commit(work: Work) -> MoveRecord:
             work.stores.ledger.put_unit(connection, replace(unit, storage_class=now_in))
             work.audit(
                 connection, "archive", objects=record.row_count, bytes=record.bytes_after, storage_class=now_in,
-                before=details["class_before"],
+                before=details.class_before,
             )  # fmt: skip
         return work.advance(connection, State.COMMITTED)
 

@@ -289,7 +289,9 @@ class _DatasetCheck:
         stores = self.stores
         over = subtract(subtract(self.now, stores.policies.undo_window), stores.policies.grace)
         moves = stores.ledger.moves(self.dataset.name, [State.COMMITTED]) if items else []
-        unsettled = {move.move_id for move in moves if move.details.get("unsettled")}  # their trash is still to be made
+        unsettled = {
+            move.move_id for move in moves if move.details.has_unretired_source
+        }  # their trash is still to be made
         for item in items:
             kept_until = max(restorable_until(stores.policies, item), item.keep_until or item.trashed_at)
             is_kept = kept_until > subtract(self.now, stores.policies.grace)

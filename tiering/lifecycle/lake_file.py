@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import tempfile
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
@@ -27,6 +27,7 @@ from tiering.model.table_time import is_epoch
 from tiering.policy.spans import due, unit_of
 from tiering.stores.lake.compact import change_files
 from tiering.stores.lake.file import LakeFile
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json
 from tiering.stores.limits import STORED_BYTES_MAX, fetch_into
 from tiering.stores.opening import Stores
@@ -77,7 +78,7 @@ def write_batches(
     work: Work,
     batches: Iterable[pa.RecordBatch],
     columns: tuple[Column, ...],
-    details: Callable[[], Mapping[str, Any]] = dict,
+    details: Callable[[], MoveDetails] = MoveDetails,
     state: State = State.COPIED,
 ) -> MoveRecord:
     """Write batches as a Parquet file, upload it under a content-hashed key and advance the move to `state`.
@@ -101,11 +102,9 @@ def write_batches(
         # If the key exists, an earlier attempt uploaded the same content. The verify step reads it back.
         with suppress(errors.AlreadyExists):
             _put(work, key, file, written)
+    of_object = MoveDetails(object_key=key, sha256=written.sha256, field_id_max=max(c.field_id for c in columns))
     return work.advance_and_commit(
-        state,
-        row_count=written.row_count,
-        bytes_after=written.size_bytes,
-        details={"key": key, "sha256": written.sha256, "field_id_max": max(c.field_id for c in columns), **details()},
+        state, row_count=written.row_count, bytes_after=written.size_bytes, details=of_object | details()
     )
 
 
@@ -157,7 +156,7 @@ def read_rows(
 
 def verify_object(work: Work, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
     """Verify the object's hash, and compare its rows with the fingerprint that PostgreSQL computes of the source."""
-    subject, newest = str(work.unit), work.record.details.get("field_id_max")
+    subject, newest = str(work.unit), work.record.details.field_id_max
     # A column that was added after the export has its initial default in all of these rows.
     columns = tuple(column for column in columns if newest is None or column.field_id <= newest)
     compared = compared_columns(work.dataset, columns)
@@ -172,7 +171,6 @@ def verify_object(work: Work, relation: sql.Composable, columns: tuple[Column, .
                 return pghash.without_counts(known)
             return pghash.hash_sums(connection, relation, compared, work.dataset.key, _unsigned(work, compared))
 
-    whole: Fingerprint
     source, whole = both(hash_source, read_back)
     copied = pghash.without_counts(whole)
     if source != copied:  # a real difference, changed columns or negative values; the full fingerprint decides
@@ -184,7 +182,8 @@ def verify_object(work: Work, relation: sql.Composable, columns: tuple[Column, .
 def _known_fingerprint(work: Work, stamp: str) -> Fingerprint | None:
     """Return the fingerprint that PostgreSQL computed when the unit was compressed, if no segment has changed since."""
     moves = work.stores.ledger.moves(work.dataset.name, [State.COMMITTED, State.RECLAIMED], work.unit.begin)
-    return next((fingerprint_from_json(m.details["rows"]) for m in moves if m.details.get("stamp") == stamp), None)
+    known = (move.details.compressed_fingerprint for move in moves if stamp and move.details.segments_stamp == stamp)
+    return fingerprint_from_json(next(known, None))
 
 
 def _unsigned(work: Work, columns: Iterable[Column]) -> frozenset[str]:
@@ -198,7 +197,7 @@ def _unsigned(work: Work, columns: Iterable[Column]) -> frozenset[str]:
 def written_unit(work: Work) -> UnitRecord:
     """Build the ledger record of the object that this move has written."""
     move = work.record
-    sha256 = move.details["sha256"]
+    sha256 = move.details.sha256
     return UnitRecord(work.unit, Tier.COLD, move.target, False, move.row_count, move.bytes_after, sha256=sha256)
 
 
@@ -213,7 +212,7 @@ def publish(work: Work, connection: Connection, replaces: UnitRecord | None) -> 
     # A deep-archived file is not in the table.
     gone = [replaces.location] if replaces and replaces.storage_class is not StorageClass.DEEP_ARCHIVE else []
     change_files(connection, stores.lake, name, add=[file], remove=gone)
-    fingerprint = fingerprint_from_json(record.details.get("fingerprint"))
+    fingerprint = fingerprint_from_json(record.details.fingerprint)
     stores.ledger.put_unit(connection, replace(written_unit(work), fingerprint=fingerprint))
     if replaces is not None:
         work.trash(connection, "lake", replaces.location, replaces.size_bytes)

@@ -35,6 +35,7 @@ from tiering.lifecycle.survey import dataset_named
 from tiering.lifecycle.tables import compress, hot_to_warm, merge, warm_to_cold
 from tiering.lifecycle.work import Work, retrying
 from tiering.model import Form, State, Transition
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, STEPS, MoveRecord
 from tiering.stores.opening import Stores
 
@@ -61,7 +62,7 @@ CHECKED = (Transition.HOT_TO_WARM, Transition.MERGE, Transition.WARM_TO_COLD)
 """The transitions that put rows in a new place. Only these have a `check` step, which validates data quality."""
 
 REACHES = {Step.SEAL: State.SEALED, Step.COPY: State.COPIED, Step.VERIFY: State.VERIFIED, Step.COMMIT: State.COMMITTED}
-"""The state after each step. A check leaves the move SEALED and sets `checked` in its details."""
+"""The state after each step. A check leaves the move SEALED and sets `is_checked` in its details."""
 
 NAMED_MAX = 5
 
@@ -222,7 +223,7 @@ def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) ->
         raise lease
     if lease.transition is Transition.DELETE and lease.state in OPEN_STATES:  # opened since the caller planned
         raise errors.LeaseHeld("move", str(lease.unit), "rows are being deleted from it")
-    if lease.state is State.QUARANTINED and lease.details.get("is_unequal"):
+    if lease.state is State.QUARANTINED and lease.details.is_unequal:
         raise errors.VerificationError("verify", str(lease.unit), lease.problem)
     return lease
 
@@ -230,7 +231,7 @@ def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) ->
 def _check(work: Work) -> StepResult:
     """Run the checkpoint of a sealed move, and quarantine the move if it fails."""
     record = work.record
-    if record.state is not State.SEALED or record.transition not in CHECKED or record.details.get("checked"):
+    if record.state is not State.SEALED or record.transition not in CHECKED or record.details.is_checked:
         return StepResult(record)
     began = time.perf_counter()
     try:
@@ -253,7 +254,7 @@ def _check(work: Work) -> StepResult:
             State.SEALED,
             checkpoints_passed=int(report.passed),
             row_count=record.row_count if counted is None else counted,
-            details={"checked": True, "has_validation": report.validation is not None},
+            details=MoveDetails(is_checked=True, has_validation=report.validation is not None),
         )
         results.store(connection, record, report.validation, report.passed)
     return StepResult(record, seconds, shown)
@@ -285,7 +286,7 @@ def _advance(work: Work, step: Step) -> StepResult:
         raise errors.PermanentError(
             state.lower(), str(record), f"the move is {record.state}, not {previous}", "Run the steps in order."
         )
-    if step is Step.COPY and record.transition in CHECKED and not record.details.get("checked"):
+    if step is Step.COPY and record.transition in CHECKED and not record.details.is_checked:
         raise errors.PermanentError("copy", str(record), "not checked yet", "Run the checkpoint first.")
     if step is Step.SEAL and work.dataset.form is Form.DOCUMENTS:
         _retire_earlier_sources(work)
@@ -319,9 +320,11 @@ def _quarantine(
         work.audit(connection, "quarantine", problem=problem)
         if is_unequal:
             work.audit(connection, "verification-failed", error=problem)
-        details = {"quarantined_at": str(resume_at), "is_unequal": is_unequal}
-        details |= {"quarantined_at": str(State.PLANNED), "checked": False} if returns_rows else {}
-        details |= {"has_validation": report.validation is not None} if report else {}
+        details = MoveDetails(resume_state=resume_at, is_unequal=is_unequal)
+        if returns_rows:
+            details |= MoveDetails(resume_state=State.PLANNED, is_checked=False)
+        if report:
+            details |= MoveDetails(has_validation=report.validation is not None)
         record = work.advance(connection, State.QUARANTINED, problem=problem[:2000], details=details)
         if report:
             results.store(connection, record, report.validation, report.passed)
@@ -351,9 +354,9 @@ def _retire_earlier_sources(work: Work) -> None:
     """
     ledger = work.stores.ledger
     for earlier in ledger.moves(work.dataset.name, [State.COMMITTED], work.unit.begin):
-        if earlier.details.get("unsettled"):
+        if earlier.details.has_unretired_source:
             with ledger.lease(earlier.move_id, work.owner) as record:
                 marks.guard_move(work.stores, Step.SEAL, _needs(work.at(record)), advances=True)
                 retire_source(work.at(record))
-            if ledger.move(earlier.move_id).details.get("unsettled"):
+            if ledger.move(earlier.move_id).details.has_unretired_source:
                 raise errors.CommitConflict("seal", str(work.record), f"the source of {earlier} is not retired yet")

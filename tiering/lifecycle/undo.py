@@ -29,6 +29,7 @@ from tiering.policy.spans import add
 from tiering.stores.lake.compact import change_files, list_compacted
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger import trash as ledger
+from tiering.stores.ledger.move_details import SupersededCopy
 from tiering.stores.ledger.records import UNUSUAL_KEEP as UNUSUAL_KEEP
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord, fingerprint_from_json
 from tiering.stores.ledger.superseded import clear_superseded
@@ -128,7 +129,7 @@ def _usable(
     stores: Stores, dataset: Dataset, items: Sequence[TrashRecord], moves: Sequence[MoveRecord]
 ) -> list[TrashRecord]:
     """Return the trash items that a move recorded and that still exist."""
-    by_id = {move.move_id: move for move in moves if not move.details.get("undone")}
+    by_id = {move.move_id: move for move in moves if not move.details.undone_generation}
 
     def is_there(item: TrashRecord, move: MoveRecord) -> bool:
         if item.store == "lake":
@@ -145,17 +146,22 @@ def _object(stores: Stores, item: TrashRecord, moves: Sequence[MoveRecord], unit
 
     The move that trashed it has its description. If an earlier release made that move, the one that wrote it has.
     """
-    known = [m.details["before"] for m in moves if m.move_id == item.move_id and "before" in m.details]
-    known += [{"rows": m.row_count, **m.details} for m in moves if m.target == item.location and "sha256" in m.details]
+    known = [move.details.superseded for move in moves if move.move_id == item.move_id and move.details.superseded]
+    known += [_written_copy(move) for move in moves if move.target == item.location and move.details.sha256]
     try:
         stat = stores.objects.stat(stores.key(item.location))
     except errors.NotFound:
         return None
-    if not known or stat.size != item.size_bytes or stat.sha256 not in (None, "", known[0]["sha256"]):
+    if not known or stat.size != item.size_bytes or stat.sha256 not in (None, "", known[0].sha256):
         return None
-    rows, sha256, fingerprint = known[0]["rows"], known[0]["sha256"], fingerprint_from_json(known[0].get("fingerprint"))
+    rows, sha256, fingerprint = known[0].row_count, known[0].sha256, fingerprint_from_json(known[0].fingerprint)
     kind = known_class(stat.storage_class)
     return UnitRecord(unit, Tier.COLD, item.location, False, rows, stat.size, fingerprint, sha256, kind)
+
+
+def _written_copy(move: MoveRecord) -> SupersededCopy:
+    sha256, fingerprint = move.details.sha256, move.details.fingerprint
+    return SupersededCopy(tier=Tier.COLD, row_count=move.row_count, sha256=sha256, fingerprint=fingerprint)
 
 
 @dataclass(frozen=True, slots=True)

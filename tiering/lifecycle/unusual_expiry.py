@@ -17,6 +17,7 @@ from tiering.lifecycle.survey import dataset_named, survey
 from tiering.model import Dataset, Form, Move, Plan, Tier, Transition
 from tiering.model.text import plural
 from tiering.policy.spans import subtract
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import UNUSUAL_KEEP
 from tiering.stores.ledger.trash import server_time
 from tiering.stores.ledger.units import audit, units
@@ -57,11 +58,12 @@ def review(stores: Stores, plan: Plan) -> None:
             if known.shorter != current:
                 expiries.put_retention(connection, dataset.name, Retention(known.usual, current, server_now))
         until = server_now + UNUSUAL_KEEP
-        unusual = {"unusual": why, "keep_until": until} if why else {}
-        expiries.note_open(connection, dataset.name, {"expired_at": at, **unusual})
+        expiries.note_open(connection, dataset.name, MoveDetails(expired_at=at))
         if why:
+            expiries.note_open(connection, dataset.name, MoveDetails(unusual_reason=why, keep_until=until))
             expiries.keep_trash(connection, dataset.name, since, until)
-            audit(connection, "tiering", "unusual-expiry", dataset.name, None, {"units": len(moves), **unusual})
+            audited = {"units": len(moves), "unusual": why, "keep_until": until}
+            audit(connection, "tiering", "unusual-expiry", dataset.name, None, audited)
 
 
 def _note_overdue_arrivals(stores: Stores, plan: Plan) -> None:
@@ -108,12 +110,12 @@ def _large_share(
 
 def warning(stores: Stores, move_ids: Sequence[int]) -> str:
     """Tell the operator if these moves of one dataset are an unusual expiry; otherwise return ""."""
-    move = next((move for move in stores.ledger.moves_of(move_ids) if move.details.get("unusual")), None)
+    move = next((move for move in stores.ledger.moves_of(move_ids) if move.details.unusual_reason), None)
     if move is None:
         return ""
-    name, until = move.unit.dataset, datetime.fromisoformat(move.details["keep_until"])
+    name, reason, until = move.unit.dataset, move.details.unusual_reason, move.details.keep_until
     return (
-        f"The expiry of {name} is unusual: {move.details['unusual']}. Its trash is kept until {until:%Y-%m-%d}. If it "
+        f"The expiry of {name} is unusual: {reason}. Its trash is kept until {until:%Y-%m-%d}. If it "
         f"is a mistake, correct the policy and run `tiering undo {name} --expired`. If it is intended, run "
         f"`tiering sweep --accept-expiry {name}`."
     )

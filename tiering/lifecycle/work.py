@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any
+from typing import TypeVar, Unpack
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -16,10 +16,11 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait
 from tiering import errors
 from tiering.lifecycle import columns
 from tiering.lifecycle.columns import Layout
-from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, State, Tier, Transition
+from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, State, Tier, Transition, Unit
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.ledger import units as ledger
-from tiering.stores.ledger.records import MoveRecord, UnitRecord
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord, MoveUpdate, UnitRecord
 from tiering.stores.ledger.survey import rows_before
 from tiering.stores.ledger.units import held
 from tiering.stores.opening import Stores
@@ -28,20 +29,20 @@ from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 
-AT_CHECK = "copied_at_check"
-"""Key in a move's details: the check step made the copy. The copy step clears it, so a later attempt copies again."""
+First = TypeVar("First")
+Second = TypeVar("Second")
 
 
-def made_at(state: State) -> dict[str, bool | None]:
+def made_at(state: State) -> MoveDetails:
     """Return the details that record whether the check step made the copy, given the move's state afterwards."""
-    return {AT_CHECK: True if state is State.SEALED else None}
+    return MoveDetails(is_copied_at_check=state is State.SEALED or None)
 
 
 def copied_at_check(work: Work) -> MoveRecord | None:
     """Advance the move to COPIED if its check step made the copy. Return None if a copy is still needed."""
-    if not work.record.details.get(AT_CHECK):
+    if not work.record.details.is_copied_at_check:
         return None
-    return work.advance_and_commit(State.COPIED, details={AT_CHECK: None})
+    return work.advance_and_commit(State.COPIED, details=MoveDetails(is_copied_at_check=None))
 
 
 def require_no_hold(work: Work, connection: Connection, operation: str = "expire") -> None:
@@ -69,7 +70,7 @@ class Work:
     read_layout: Callable[[Dataset], Layout] | None = None
 
     @property
-    def unit(self) -> Any:
+    def unit(self) -> Unit:
         """The unit being moved."""
         return self.record.unit
 
@@ -103,13 +104,13 @@ class Work:
         """Return this context with an updated move record."""
         return replace(self, record=record)
 
-    def advance(self, connection: Connection, state: State, **columns: Any) -> MoveRecord:
+    def advance(self, connection: Connection, state: State, **update: Unpack[MoveUpdate]) -> MoveRecord:
         """Advance the move in the transaction that holds the step's effects."""
-        return self.stores.ledger.advance(connection, self.record, state, **columns)
+        return self.stores.ledger.advance(connection, self.record, state, **update)
 
-    def advance_and_commit(self, state: State, **columns: Any) -> MoveRecord:
+    def advance_and_commit(self, state: State, **update: Unpack[MoveUpdate]) -> MoveRecord:
         """Advance the move in its own transaction."""
-        return self.stores.ledger.advance_and_commit(self.record, state, **columns)
+        return self.stores.ledger.advance_and_commit(self.record, state, **update)
 
     def seal_unit(self, unit: UnitRecord) -> MoveRecord:
         """Advance the move to SEALED with a unit's current copy as its source."""
@@ -117,9 +118,10 @@ class Work:
             State.SEALED, source=unit.location, bytes_before=unit.size_bytes, row_count=unit.row_count
         )
 
-    def verified(self, **columns: Any) -> MoveRecord:
+    def verified(self, **update: Unpack[MoveUpdate]) -> MoveRecord:
         """Advance the move to VERIFIED and count the verification as a passed checkpoint."""
-        return self.advance_and_commit(State.VERIFIED, checkpoints_passed=self.record.checkpoints_passed + 1, **columns)
+        update["checkpoints_passed"] = self.record.checkpoints_passed + 1
+        return self.advance_and_commit(State.VERIFIED, **update)
 
     @contextmanager
     def commit(self) -> Iterator[Connection]:
@@ -146,15 +148,14 @@ class Work:
             return self.read_layout(self.dataset)
         return columns.record_layout(self.stores, self.dataset, self.owner)
 
-    def audit(self, connection: Connection, action: str, **details: Any) -> None:
+    def audit(self, connection: Connection, action: str, **details: object) -> None:
         """Append to the audit trail, in the commit's transaction."""
         details |= {"move_id": self.record.move_id, "generation": self.unit.generation}
         ledger.audit(connection, self.owner, action, self.dataset.name, self.unit.begin, details)
 
     def trash(self, connection: Connection, store: str, location: str, size_bytes: int = 0) -> None:
         """Record a superseded copy for the sweep, in the commit's transaction."""
-        until = self.record.details.get("keep_until")  # set for an unusual expiry
-        keep_until = datetime.fromisoformat(until) if until else None
+        keep_until = self.record.details.keep_until
         self.stores.ledger.put_trash(connection, self.record, store, location, size_bytes, self.now, keep_until)
 
     def trash_partition(self, connection: Connection, unit: UnitRecord, kind: str) -> None:
@@ -217,7 +218,7 @@ def verify_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes
         raise errors.FingerprintMismatch("verify", subject, "the copy is empty", "Both copies are kept.")
 
 
-def both(first: Any, second: Any) -> tuple[Any, Any]:
+def both(first: Callable[[], First], second: Callable[[], Second]) -> tuple[First, Second]:
     """Run two functions concurrently and return both results. The first one's error is raised after both finish."""
     with ThreadPoolExecutor(2) as pool:
         first_result, second_result = pool.submit(first), pool.submit(second)

@@ -27,6 +27,7 @@ from tiering.onboarding.stores import ledger
 from tiering.policy.spans import EARLIEST, LATEST, overlaps
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.kept import kept_ranges, set_kept
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
 from tiering.stores.ledger.units import audit
 from tiering.stores.ledger.validations import forget_results
@@ -213,7 +214,7 @@ def _recall(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: 
         if needs:  # reveals a restore of the hot store that loses the copy
             if (mark := marks.advance(stores, needs)) is None:
                 raise errors.CommitConflict("untier", unit.name, "the stores diverge", "Run `tiering reconcile`.")
-            work.advance(connection, work.record.state, details={"mark": mark.number})
+            work.advance(connection, work.record.state, details=MoveDetails(mark_number=mark.number))
         rehydrate.forget(stores, connection, dataset, unit.begin)
         effects.retire(work, connection, old)
         ledger.end_history(connection, unit)

@@ -26,7 +26,7 @@ from tiering.stores.opening import Stores
 
 def has_unretired_source(stores: Stores, dataset: Dataset, unit: Unit) -> bool:
     """Return whether a committed move has yet to remove the unit's source documents."""
-    return any(m.details.get("unsettled") for m in stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin))
+    return any(m.details.has_unretired_source for m in stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin))
 
 
 def prepare(stores: Stores, dataset: Dataset) -> None:

@@ -56,7 +56,7 @@ def has_unretired_source(stores: Stores, dataset: Dataset, unit: Unit) -> bool:
     if stores.is_one_database or not (table := find_sealed(stores, dataset, unit)):
         return False
     moves = stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
-    return any(move.source == table and not move.details.get("undone") for move in moves)
+    return any(move.source == table and not move.details.undone_generation for move in moves)
 
 
 def prepare(stores: Stores, dataset: Dataset) -> None:

@@ -22,6 +22,7 @@ from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, Tier, Transition
 from tiering.policy.spans import add, unit_of
 from tiering.settings import Settings
+from tiering.stores.ledger.move_details import MoveDetails
 
 STEPS = tuple(Step)
 
@@ -127,7 +128,7 @@ def test_next_run_retires_the_source_after_a_crash(world: DocumentWorld) -> None
         lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
     record = world.stores.ledger.move(move_id)
     with world.stores.ledger.lease(move_id, "test") as leased:
-        world.stores.ledger.advance_and_commit(leased, State.COMMITTED, details={"unsettled": True})
+        world.stores.ledger.advance_and_commit(leased, State.COMMITTED, details=MoveDetails(has_unretired_source=True))
     world.insert(articles[:50])
     assert record.state is State.COMMITTED
     assert world.seen() == raw(articles)

@@ -176,7 +176,9 @@ def test_check_step_writes_the_object_that_is_committed(world: World) -> None:
     assert report.passed
     assert (record.state, record.row_count) == (State.SEALED, 60)
     (key,) = stored(world)
-    assert lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.COPY])[0].record.details["key"] == key
+    assert (
+        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.COPY])[0].record.details.object_key == key
+    )
     assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
     assert stored(world) == [key]
     assert world.rows() == rows

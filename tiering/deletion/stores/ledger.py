@@ -34,4 +34,4 @@ def mark_given_back(connection: Connection, move: MoveRecord) -> None:
     """Record that the rows which a delete took from a unit have been given back."""
     statement = """UPDATE tiering.move SET details = details || '{"given_back": true}'
                    WHERE dataset = %s AND begin_at = %s AND details->'delete' = to_jsonb(%s::bigint)"""
-    execute(connection, statement, (move.unit.dataset, move.unit.begin, move.details["delete"]))
+    execute(connection, statement, (move.unit.dataset, move.unit.begin, move.details.delete_number))

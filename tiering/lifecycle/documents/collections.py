@@ -17,7 +17,6 @@ from dataclasses import replace
 from datetime import UTC
 from functools import partial
 from itertools import chain, islice
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -35,6 +34,7 @@ from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, digests, hash_batches, ids, sum_of_ids
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import typed
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.ledger.superseded import put_superseded
 from tiering.stores.opening import Stores
@@ -105,11 +105,11 @@ class Tally:
         """The fingerprint of all documents so far."""
         return sum_of(self._prints)
 
-    def details(self, state: State) -> dict[str, Any]:
+    def details(self, state: State) -> MoveDetails:
         """Return the move details that describe the copy, given the state that the move advances to."""
         fingerprint = self.fingerprint
-        prints = {"print": fingerprint_to_json(fingerprint), "ids": _ids_digest(fingerprint.row_count, self._ids)}
-        return prints | made_at(state)
+        ids_digest = _ids_digest(fingerprint.row_count, self._ids)
+        return MoveDetails(copied_fingerprint=fingerprint_to_json(fingerprint), ids_digest=ids_digest) | made_at(state)
 
 
 def _ids_digest(count: int, total: int) -> str:
@@ -149,7 +149,7 @@ def sum_of(prints: Iterable[Fingerprint]) -> Fingerprint:
 
 def copied_fingerprint(work: Work) -> Fingerprint:
     """Return the fingerprint that was computed during the copy, from the bytes that the source sent."""
-    fingerprint = fingerprint_from_json(work.record.details["print"])
+    fingerprint = fingerprint_from_json(work.record.details.copied_fingerprint)
     assert fingerprint is not None, "recorded by every copy"
     return fingerprint
 
@@ -304,7 +304,7 @@ def require_nothing_deleted(work: Work, place: Place, copied: Callable[[Work], s
     Usually the sum of hashes shows that the source has exactly the copied `_id`s; otherwise the sets are compared.
     """
     present = place.ids(work.unit)
-    if work.record.details.get("ids") == _ids_digest(len(present), sum_of_ids(present)):
+    if work.record.details.ids_digest == _ids_digest(len(present), sum_of_ids(present)):
         return
     vanished = len(copied(work) - present)
     if vanished:
@@ -328,9 +328,9 @@ def retire_source(work: Work) -> None:
 
     The unit's next move is not sealed until this has finished.
     """
-    if not work.record.details.get("unsettled"):
+    if not work.record.details.has_unretired_source:
         return
-    for side, trash in work.record.details.get("sources", {}).items():
+    for side, trash in (work.record.details.trash_collections or {}).items():
         place = hot_of(work) if side == "hot" else warm_of(work)
         with fenced(work):
             place.documents.copy_range(place.collection, trash, place.time_field, work.unit.begin, work.unit.end)
@@ -338,9 +338,9 @@ def retire_source(work: Work) -> None:
         hide_in_other_files(work)
     for place in _places_to_empty(work):
         _remove_unchanged(work, place)
-    if work.record.details.get("key"):
+    if work.record.details.object_key:
         _record_superseded(work)
-    work.advance_and_commit(work.record.state, details={"unsettled": None})
+    work.advance_and_commit(work.record.state, details=MoveDetails(has_unretired_source=None))
 
 
 def _remove_unchanged(work: Work, place: Place) -> None:
@@ -395,14 +395,14 @@ def _places_to_empty(work: Work) -> list[Place]:
     """Return the collections to remove from. This depends on the move, because its unit may have moved on since."""
     if work.record.transition is Transition.WARM_TO_COLD:
         return [warm_of(work)]
-    is_cold_merge = work.record.transition is Transition.MERGE and work.record.details.get("key")
+    is_cold_merge = work.record.transition is Transition.MERGE and work.record.details.object_key
     return [hot_of(work), warm_of(work)] if is_cold_merge else [hot_of(work)]
 
 
 def _copy_batches(work: Work) -> Iterator[RawBatch]:
     """Read the copy that the move made: a lake file, the trash collection or the warm range."""
     record = work.record
-    if record.details.get("key"):
+    if record.details.object_key:
         return file_batches(work.stores, work.dataset, lake_file.written_unit(work))
     if record.transition is Transition.EXPIRE:
         return trash_of(work).read(work.unit)

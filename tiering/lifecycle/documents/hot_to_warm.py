@@ -14,6 +14,7 @@ from tiering.lifecycle.documents.trash import record_source, trash_location
 from tiering.lifecycle.documents.validate import Validator
 from tiering.lifecycle.work import Work, copied_at_check
 from tiering.model import State, Tier
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.trash import is_waiting
 from tiering.stores.pipe import map_behind, read_ahead
@@ -112,4 +113,5 @@ def commit(work: Work) -> MoveRecord:
         work.audit(connection, "hot-to-warm", rows=record.row_count, location=place.collection)
         is_apart = work.stores.hot_documents.url.get_secret_value() != place.documents.url.get_secret_value()
         sources = record_source(work, connection, "hot", record.bytes_before) if is_apart else {}
-        return work.advance(connection, State.COMMITTED, details={"unsettled": True, "sources": sources})
+        details = MoveDetails(has_unretired_source=True, trash_collections=sources)
+        return work.advance(connection, State.COMMITTED, details=details)

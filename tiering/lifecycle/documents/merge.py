@@ -15,7 +15,8 @@ from tiering.lifecycle.documents.validate import Validator
 from tiering.lifecycle.work import Work
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch, hash_batches, ids
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, before_of, fingerprint_to_json
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 
 
@@ -54,7 +55,7 @@ def verify(work: Work) -> MoveRecord:
     return work.verified(
         row_count=tally.fingerprint.row_count,
         bytes_after=tally.size_bytes,
-        details={"print": fingerprint_to_json(tally.fingerprint)},
+        details=MoveDetails(copied_fingerprint=fingerprint_to_json(tally.fingerprint)),
     )
 
 
@@ -65,7 +66,7 @@ def commit(work: Work) -> MoveRecord:
     sides = {"hot": hot, "warm": warm} if old.tier is Tier.COLD else {"hot": hot}
     sizes = {side: one.documents.size_bytes(one.collection, one.count(work.unit)) for side, one in sides.items()}
     with work.commit() as connection:
-        details = {"unsettled": True, "replaced": documents.trash_superseded(work, connection), **before_of(old)}
+        has_replaced = documents.trash_superseded(work, connection)
         sources: dict[str, str] = {}
         for side in filter(sizes.get, sizes):
             sources |= record_source(work, connection, side, sizes[side])
@@ -78,7 +79,8 @@ def commit(work: Work) -> MoveRecord:
             work.stores.ledger.put_unit(connection, unit)
             record = work.advance(connection, State.COMMITTED)
         work.audit(connection, "merge", rows=record.row_count, tier=str(old.tier))
-        return work.at(record).advance(connection, State.COMMITTED, details={**details, "sources": sources})
+        details = MoveDetails(has_unretired_source=True, has_replaced_documents=has_replaced, trash_collections=sources)
+        return work.at(record).advance(connection, State.COMMITTED, details=details | superseding(old))
 
 
 def _merged(work: Work, old: UnitRecord) -> Iterator[RawBatch]:

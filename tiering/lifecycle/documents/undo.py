@@ -82,7 +82,7 @@ def _deleted_since(work: Work, way: Return, keys: Set[bytes]) -> set[bytes]:
         i for i in ledger.trash(work.dataset.name) if has_deleted_rows(i.location) and i.move_id > way.move.move_id
     ]
     moves = ledger.moves_of([item.move_id for item in items])
-    by_delete = {m.details["delete"]: i for i, m in zip(items, moves, strict=True) if not m.details.get("given_back")}
+    by_delete = {m.details.delete_number: i for i, m in zip(items, moves, strict=True) if not m.details.is_given_back}
     for place in filter(None, (trash.open_trash(work.stores, work.dataset, item) for item in by_delete.values())):
         for start in range(0, len(wanted), IDS_AT_ONCE):
             found.update(ids(place.documents.find(place.collection, wanted[start : start + IDS_AT_ONCE])))
@@ -150,7 +150,7 @@ def record_moved(work: Work, connection: Connection, way: Return, record: UnitRe
 
 def record_deleted(work: Work, connection: Connection, way: Return, items: Iterable[TrashRecord]) -> None:
     """Hide the documents of a returned file that were deleted since. It returns if the file without them is lost."""
-    deletes = {move.move_id for move in way.moves if not move.details.get("given_back")}
+    deletes = {move.move_id for move in way.moves if not move.details.is_given_back}
     for item in items:
         if item.move_id in deletes and has_deleted_rows(item.location):
             put_superseded(connection, work.unit, (key for batch in _read(work, item) for key in ids(batch)))

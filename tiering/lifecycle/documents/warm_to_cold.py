@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
-from typing import Any
 
 import pyarrow as pa
 
@@ -20,6 +19,7 @@ from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.bson.typed import typed
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.pipe import read_ahead
 
@@ -67,8 +67,8 @@ def write_file(work: Work, batches: Iterable[RawBatch], validator: Validator | N
         if validator:
             validator.require_passed()
 
-    def details() -> dict[str, Any]:
-        return tally.details(state) | {"untyped": dict(untyped)}
+    def details() -> MoveDetails:
+        return tally.details(state) | MoveDetails(untyped_counts=dict(untyped))
 
     return lake_file.write_batches(work, rows(), document_columns(work.dataset), details, state)
 
@@ -76,7 +76,7 @@ def write_file(work: Work, batches: Iterable[RawBatch], validator: Validator | N
 def verify(work: Work) -> MoveRecord:
     """Read the whole object back and compare it with what was copied."""
     documents.verify_file(work)
-    return work.verified(details={"fingerprint": work.record.details["print"]})
+    return work.verified(details=MoveDetails(fingerprint=work.record.details.copied_fingerprint))
 
 
 def commit(work: Work) -> MoveRecord:
@@ -86,4 +86,5 @@ def commit(work: Work) -> MoveRecord:
         record = lake_file.publish(work, connection, replaces=None)
         work.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
         sources = record_source(work, connection, "warm", record.bytes_before)
-        return work.at(record).advance(connection, State.COMMITTED, details={"unsettled": True, "sources": sources})
+        details = MoveDetails(has_unretired_source=True, trash_collections=sources)
+        return work.at(record).advance(connection, State.COMMITTED, details=details)

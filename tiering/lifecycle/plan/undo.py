@@ -66,7 +66,7 @@ class Return:
             return []
         moves = self.moves[:-1] if self.copy and role_of(self.copy, self.move) is Role.RESULT else self.moves
         deletes = (move.details for move in moves if move.transition is Transition.DELETE)
-        return sorted({details["delete"] for details in deletes if not details.get("given_back")})
+        return sorted({details.delete_number for details in deletes if not details.is_given_back})
 
 
 def has_deleted_rows(location: str) -> bool:
@@ -113,7 +113,7 @@ def plan_undo(
             break
         way = replace(way, moves=(*way.moves, move), late=(*way.late, *own[Role.LATE]))
         if move.transition is Transition.DELETE:
-            if not move.details.get("given_back"):
+            if not move.details.is_given_back:
                 return None
             continue
         if own[Role.COPY] and (move.transition is not Transition.MERGE or _has_all_late(form, move, own)):
@@ -132,9 +132,9 @@ def _without_merge(form: Form, way: Return, own: dict[Role, list[TrashRecord]]) 
     move = way.move
     if not _has_all_late(form, move, own):
         return None
-    if move.details.get("before", {}).get("tier") == Tier.EXPIRED:
+    if _superseded_tier(move) is Tier.EXPIRED:
         return way
-    is_complete = bool(own[Role.REPLACED]) or not move.details.get("replaced")
+    is_complete = bool(own[Role.REPLACED]) or not move.details.has_replaced_documents
     if form is Form.DOCUMENTS and way.present.tier is Tier.WARM and is_complete:
         return replace(way, tier=Tier.WARM, replaced=next(iter(own[Role.REPLACED]), None))
     return None
@@ -160,11 +160,15 @@ def plan_rescue(
             way = replace(way, lacks_late=True)
         if own[Role.COPY]:
             return _to_copy(way, own[Role.COPY][0])
-        is_revival = move.details.get("before", {}).get("tier") == Tier.EXPIRED
+        is_revival = _superseded_tier(move) is Tier.EXPIRED
         if own[Role.LATE] and (move.transition is Transition.HOT_TO_WARM or is_revival):
             return replace(way, tier=Tier.EXPIRED if is_revival else Tier.HOT)
     # A warm collection that went back in time still has the unit as it was before its merges.
     return replace(way, tier=Tier.WARM) if way.late and form is Form.DOCUMENTS and present.tier is Tier.WARM else None
+
+
+def _superseded_tier(move: MoveRecord) -> Tier | None:
+    return move.details.superseded.tier if move.details.superseded else None
 
 
 def _history(present: UnitRecord, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
@@ -172,9 +176,9 @@ def _history(present: UnitRecord, moves: Sequence[MoveRecord]) -> list[MoveRecor
     history: list[MoveRecord] = []
     generations = set()
     for move in sorted(moves, key=lambda move: -move.move_id):
-        if undone := move.details.get("undone"):
+        if undone := move.details.undone_generation:
             generations.add(undone)
-        elif move.transition is Transition.DELETE and "before" not in move.details:
+        elif move.transition is Transition.DELETE and move.details.superseded is None:
             continue  # it changed only the hot tier
         elif move.state not in OPEN_STATES:
             history.append(move)
@@ -200,7 +204,8 @@ def _has_all_late(form: Form, move: MoveRecord, own: dict[Role, list[TrashRecord
     """Return whether the trash still has every late row of a merge."""
     if form is Form.TABLE:
         return bool(own[Role.LATE])
-    return "sources" in move.details and len(own[Role.LATE]) == len(move.details["sources"])
+    collections = move.details.trash_collections
+    return collections is not None and len(own[Role.LATE]) == len(collections)
 
 
 def _to_copy(way: Return, copy: TrashRecord) -> Return:

@@ -10,6 +10,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.plan.expiry import Expiry, Retention
 from tiering.policy.spans import parse_span
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.postgres.connection import execute, fetch, fetch_one
 
 _EXPIRIES = "dataset = %(dataset)s AND transition = 'expire' AND NOT details ?| array['undone', 'accepted']"
@@ -46,17 +47,17 @@ def recent(connection: Connection, dataset: str, since: datetime) -> list[Expiry
     return [Expiry(*row) for row in rows]
 
 
-def note_open(connection: Connection, dataset: str, details: dict[str, object]) -> None:
+def note_open(connection: Connection, dataset: str, details: MoveDetails) -> None:
     """Add details to the dataset's open expiries."""
     statement = f"UPDATE tiering.move SET details = details || %(details)s::jsonb WHERE {_EXPIRIES} AND {_IS_OPEN}"
-    execute(connection, statement, {"dataset": dataset, "details": json.dumps(details, default=datetime.isoformat)})
+    execute(connection, statement, {"dataset": dataset, "details": json.dumps(details.to_json())})
 
 
 def note_overdue_arrival(connection: Connection, dataset: str, begins: Sequence[datetime], at: datetime) -> None:
     """Record in the units' open moves that they take rows out of the hot tier which are past their retention."""
     statement = f"""UPDATE tiering.move SET details = %s::jsonb || details
                     WHERE dataset = %s AND begin_at = ANY(%s) AND {_IS_OPEN}"""
-    execute(connection, statement, (json.dumps({"overdue_at": at.isoformat()}), dataset, list(begins)))
+    execute(connection, statement, (json.dumps(MoveDetails(overdue_at=at).to_json()), dataset, list(begins)))
 
 
 def overdue_arrivals(connection: Connection, dataset: str, begins: Sequence[datetime]) -> dict[datetime, datetime]:

@@ -45,7 +45,7 @@ def choose(run: Run, dataset: Dataset) -> tuple[list[TrashRecord], list[Swept]]:
     begins = {item.begin for item in over if item not in waiting}
     missing = successors.missing(run, dataset, [record for begin, record in records.items() if begin in begins])
     committed = stores.ledger.moves(dataset.name, [State.COMMITTED]) if dataset.form is Form.DOCUMENTS else []
-    unsettled = {move.move_id for move in committed if move.details.get("unsettled")}
+    unsettled = {move.move_id for move in committed if move.details.has_unretired_source}
 
     def why_kept(item: TrashRecord) -> str:
         if item in waiting:
@@ -129,7 +129,7 @@ def _drop_table(run: Run, item: TrashRecord) -> list[Swept]:
 def _drop_hot(run: Run, item: TrashRecord) -> None:
     stores = run.stores
     moves = stores.ledger.moves(item.dataset, [State.COMMITTED, *OPEN_STATES], item.begin)
-    move = next((move for move in moves if move.move_id == item.move_id and not move.details.get("undone")), None)
+    move = next((move for move in moves if move.move_id == item.move_id and not move.details.undone_generation), None)
     with stores.hot.transaction("sweep", item.location, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         # With two databases, a crash after the commit leaves the hot copy attached under its original name.
         if move and not any(later.move_id > move.move_id and later.source == move.source for later in moves):

@@ -10,6 +10,7 @@ from contextlib import closing
 from tiering.lifecycle.lake_file import read_rows
 from tiering.lifecycle.work import Work, compared_columns, fingerprint_of, require_equal
 from tiering.model import State, Tier
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions as tables
@@ -42,7 +43,7 @@ def copy(work: Work) -> MoveRecord:
             relation = warm.compressed_relation(connection, dataset, target, columns)
             require_equal(subject, source, pghash.fingerprint(connection, relation, compared, dataset.key))
         size = warm.size_bytes(connection, dataset, target)
-    details = {"rows": fingerprint_to_json(source)}
+    details = MoveDetails(compressed_fingerprint=fingerprint_to_json(source))
     return work.advance_and_commit(State.COPIED, target=target, bytes_after=size, details=details)
 
 
@@ -52,8 +53,8 @@ def verify(work: Work) -> MoveRecord:
     with stores.warm.transaction("find", subject) as connection:
         copy = stores.warm_tables.compressed_relation(connection, work.dataset, work.record.target, columns)
         # Taken before the scan, so that it cannot vouch for a later change. The export relies on it.
-        details = {"stamp": copy.stamp(connection)} if isinstance(copy, Segments) else {}
-    source = fingerprint_from_json(work.record.details["rows"])
+        details = MoveDetails(segments_stamp=copy.stamp(connection)) if isinstance(copy, Segments) else MoveDetails()
+    source = fingerprint_from_json(work.record.details.compressed_fingerprint)
     assert source is not None, "written by copy"
     columns = tuple(c for c in columns if c.name in {p.name for p in source.columns})  # not those added since
     if isinstance(copy, Segments) and array_columns(work.dataset, columns) is not None:

@@ -14,6 +14,7 @@ from tiering.lifecycle.rows.seal import seal_rows
 from tiering.lifecycle.work import Work
 from tiering.model import Dataset, State, Transition
 from tiering.stores.ledger.columns import has_followed
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import existing, late_guard
@@ -22,9 +23,6 @@ from tiering.stores.postgres.adopt import adopt_rows, has_late_rows
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.rows.sealed import add_key
-
-PARTITION, OBJECTS = "partition", "partition_objects"
-"""Keys in a move's details: the name that the owner gave to the unit's partition, and its `own_objects`."""
 
 AT_ONCE_BYTES_MAX = 256 << 10
 """Rows leave a default partition of up to this size in one statement, unseen by triggers and subscribers."""
@@ -81,7 +79,7 @@ def _prepare(work: Work, partition: str) -> None:
     """Record the partition's name, and validate its bounds, so that it need not be scanned while writers wait."""
     with work.stores.hot.transaction("describe", partition) as connection:
         objects = existing.own_objects(connection, partition)
-    work.advance_and_commit(State.PLANNED, details={PARTITION: partition, OBJECTS: objects})
+    work.advance_and_commit(State.PLANNED, details=MoveDetails(partition=partition, partition_objects=tuple(objects)))
     with work.stores.hot.transaction("seal", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if problem := existing.stuck_partitions(connection, work.dataset.table).get(partition):
             raise errors.SchemaMismatch("seal", str(work.unit), *problem)

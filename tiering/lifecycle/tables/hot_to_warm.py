@@ -150,7 +150,7 @@ def retire_source(work: Work) -> None:
     """Retire the hot copy of a committed move (two databases only). Idempotent."""
     if work.stores.is_one_database or work.record.transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
         return
-    if work.record.details.get("undone"):  # a sealed table of its source's name belongs to a later move
+    if work.record.details.undone_generation:  # a sealed table of its source's name belongs to a later move
         return
     trash = tables.trash_table(work.unit, work.record.move_id, "hot")
     with work.stores.hot.transaction("settle", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:

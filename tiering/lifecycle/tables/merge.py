@@ -18,7 +18,8 @@ from tiering.lifecycle.tables.hot_to_warm import check as check
 from tiering.lifecycle.work import Work, fingerprint_of, require_equal, verify_copy
 from tiering.model import Column, Fingerprint, State, Tier
 from tiering.stores.arrow.types import columns_in
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, before_of, fingerprint_to_json
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding
 from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
@@ -65,7 +66,8 @@ def copy(work: Work) -> MoveRecord:
         _overlay(connection, stage, late, work, columns)
         execute_format(connection, "ANALYZE {}", stage)
         rows = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))
-    work = work.at(work.advance_and_commit(State.SEALED, row_count=rows, details={"stage": stage, "late": late}))
+    details = MoveDetails(stage_table=stage, late_table=late)
+    work = work.at(work.advance_and_commit(State.SEALED, row_count=rows, details=details))
     if old.tier is Tier.COLD:
         return lake_file.write_object(work, identifier(stage), stored)
     return work.advance_and_commit(State.COPIED, target=stage)
@@ -88,11 +90,11 @@ def verify(work: Work) -> MoveRecord:
     """Verify that the merged unit consists of exactly the late rows and the old rows that they do not replace."""
     old, subject = work.home(), str(work.unit)
     columns, stored = work.columns(), work.stored_columns()
-    stage, late = work.record.details["stage"], work.record.details["late"]
+    stage, late = work.record.details.stage_table, work.record.details.late_table
     source = fingerprint_of(work.stores.hot, identifier(work.record.source), work.dataset, columns, subject)
-    details, before = {}, None
+    details, before = MoveDetails(), None
     if old.tier is Tier.COLD:  # the old file was verified when it was loaded
-        details["fingerprint"] = fingerprint_to_json(lake_file.verify_object(work, identifier(stage), stored))
+        details = MoveDetails(fingerprint=fingerprint_to_json(lake_file.verify_object(work, identifier(stage), stored)))
     elif old.tier is Tier.WARM:
         with work.stores.warm.transaction("verify", subject) as connection:
             relation = work.stores.warm_tables.relation(connection, work.dataset, old, stored)
@@ -107,18 +109,18 @@ def verify(work: Work) -> MoveRecord:
 
 def commit(work: Work) -> MoveRecord:
     """Replace the old copy with the merged one and retire the late rows."""
-    old, stage = work.home(), work.record.details["stage"]
+    old, stage = work.home(), work.record.details.stage_table
     trash = tables.trash_table(work.unit, work.record.move_id, "hot")
     with work.commit() as connection:
         # Lock the sealed table before the warm one, as readers of the live view do; the other order could deadlock.
         if work.stores.is_one_database:
             hot_to_warm.retire_hot(connection, work.dataset.name, work.record.source, trash)
         else:
-            _retire_table(work, connection, work.record.details["late"], "late")
+            _retire_table(work, connection, work.record.details.late_table, "late")
         work.trash(connection, "hot", trash, work.record.bytes_before)
         record = swap(work, connection, old, stage)
         work.audit(connection, "merge", rows=work.record.row_count, tier=str(old.tier))
-        return work.at(record).advance(connection, State.COMMITTED, details=before_of(old))
+        return work.at(record).advance(connection, State.COMMITTED, details=superseding(old))
 
 
 def swap(work: Work, connection: Connection, old: UnitRecord, stage: str) -> MoveRecord:

@@ -13,9 +13,10 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.rows.give_back import Returned, give_back
-from tiering.lifecycle.tables.detach import OBJECTS, PARTITION, follow, require_unaltered
+from tiering.lifecycle.tables.detach import follow, require_unaltered
 from tiering.lifecycle.work import retrying
 from tiering.model import Dataset, State, Unit
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import existing, late_guard
 from tiering.stores.postgres import partitions as tables
@@ -34,9 +35,9 @@ def reattach(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> Return
     Raises:
         CommitConflict: the hot table stayed locked.
     """
-    moves = [move for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin) if PARTITION in move.details]
-    known = max(moves, key=lambda move: move.move_id).details if moves else {}
-    name = known.get(PARTITION, "") if dataset.table else tables.hot_partition(replace(unit, generation=1))
+    moves = [move for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin) if move.details.partition]
+    known = max(moves, key=lambda move: move.move_id).details if moves else MoveDetails()
+    name = known.partition if dataset.table else tables.hot_partition(replace(unit, generation=1))
     with stores.hot.transaction("find", str(unit)) as connection:
         present = tables.find(connection, dataset, dataset.hot_table, unit)
     if not name and not present:  # its rows were in the default partition
@@ -47,7 +48,7 @@ def reattach(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> Return
     try:
         if present:
             return Returned(_patiently(_fill, stores, dataset, unit, table, present.name))
-        return Returned(_patiently(_attach, stores, dataset, unit, table, name, known.get(OBJECTS, [])))
+        return Returned(_patiently(_attach, stores, dataset, unit, table, name, known.partition_objects))
     except errors.TieringError as exc:
         if not existing.is_violation(exc):
             raise

@@ -13,6 +13,7 @@ from tiering.lifecycle.checkpoints.plan import plan_checks
 from tiering.lifecycle.lake_file import publish, verify_object, warm_relation, write_object
 from tiering.lifecycle.work import Work, copied_at_check
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
 from tiering.stores.postgres import partitions as tables
 from tiering.suite_files import load_suite
@@ -88,7 +89,7 @@ def verify(work: Work) -> MoveRecord:
     """Read the whole object back and compare it with the source."""
     columns = work.stored_columns()
     fingerprint = verify_object(work, warm_relation(work, columns), columns)
-    return work.verified(details={"fingerprint": fingerprint_to_json(fingerprint)})
+    return work.verified(details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint)))
 
 
 def commit(work: Work) -> MoveRecord:

@@ -6,7 +6,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import State, Transition, Unit
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, before_of
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding
 from tiering.stores.ledger.trash import block_moves, insert_move, mark_undone
 from tiering.stores.ledger.units import units
 from tiering.stores.postgres.connection import execute, fetch
@@ -23,7 +23,7 @@ def lock_unit(connection: Connection, unit: Unit) -> UnitRecord | None:
 
 def record_untier(connection: Connection, old: UnitRecord) -> MoveRecord:
     """Record the move, which becomes visible with its commit."""
-    return insert_move(connection, old.unit, Transition.UNTIER, State.COMMITTED, old.location, before_of(old))
+    return insert_move(connection, old.unit, Transition.UNTIER, State.COMMITTED, old.location, superseding(old))
 
 
 def end_history(connection: Connection, unit: Unit) -> None:

@@ -106,7 +106,9 @@ class Run:
     def untiered(self) -> dict[datetime, MoveRecord]:
         """The untier of each unit that has been hot since, by the unit's start."""
         moves = self.stores.ledger.moves(self.dataset.name, (State.COMMITTED, State.RECLAIMED))
-        last = {m.unit.begin: m for m in moves if m.transition is not Transition.DELETE and "undone" not in m.details}
+        last = {
+            m.unit.begin: m for m in moves if m.transition is not Transition.DELETE and not m.details.undone_generation
+        }
         return {begin: m for begin, m in last.items() if m.transition is Transition.UNTIER and begin not in self.units}
 
     def undone_sources(self, origin: str) -> set[str]:

@@ -12,6 +12,7 @@ from tiering.model import Form, Tier
 from tiering.onboarding.stores.journal import forget_journal
 from tiering.recovery.reconcile.lake import Objects
 from tiering.recovery.reconcile.run import Run
+from tiering.stores.ledger.move_details import SupersededCopy
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.trash import cancel_move, mark_undone
 
@@ -24,19 +25,24 @@ def repair(run: Run, objects: Objects) -> None:
     if not run.is_behind(store):
         return
     reached = marks.newest_number(run.stores, store)
-    for move in [move for move in run.untiered.values() if move.details.get("mark", 0) > reached]:
+    for move in [move for move in run.untiered.values() if move.details.mark_number > reached]:
         del run.untiered[move.unit.begin]
         if not _take_back(run, objects, move) and not run.was_hot(store, move.unit):
             text = "it was untiered after the hot store's point in time, and its other copy has been swept"
-            run.lose(move.unit, move.details["before"]["rows"], text, is_final=True)
+            run.lose(move.unit, _superseded_by(move).row_count, text, is_final=True)
         if not run.dry_run:
             with run.transaction() as connection:
                 mark_undone(connection, [move.move_id], move.unit.generation)
 
 
+def _superseded_by(untier: MoveRecord) -> SupersededCopy:
+    assert untier.details.superseded is not None, "recorded with the move"
+    return untier.details.superseded
+
+
 def _take_back(run: Run, objects: Objects, move: MoveRecord) -> bool:
     stores, unit = run.stores, move.unit
-    if move.details["before"]["tier"] == Tier.COLD:
+    if _superseded_by(move).tier is Tier.COLD:
         return any(objects.take(one) for one in objects.of(unit.begin) if one.location == move.source)
     if run.dataset.form is Form.DOCUMENTS:  # they are still in the warm collection, where documents.py finds them
         return places.warm(stores, run.dataset).count(unit) > 0

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, TypedDict
 
 from tiering.model import ColumnPrint, Fingerprint, State, StorageClass, Tier, Transition, Unit
 from tiering.stores.bson.columns import RAW_COLUMN
+from tiering.stores.ledger.move_details import MoveDetails, SupersededCopy
 
 OPEN_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.QUARANTINED)
 STEPS = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.COMMITTED, State.RECLAIMED)
@@ -19,7 +20,7 @@ UNUSUAL_KEEP = timedelta(weeks=2)
 
 @dataclass(frozen=True, slots=True)
 class MoveRecord:
-    """One row of tiering.move. `details` is a JSON object shared by the transition's steps."""
+    """One row of tiering.move."""
 
     move_id: int
     unit: Unit
@@ -27,7 +28,7 @@ class MoveRecord:
     state: State
     source: str
     target: str
-    details: Mapping[str, Any]
+    details: MoveDetails
     row_count: int
     bytes_before: int
     bytes_after: int
@@ -43,6 +44,19 @@ class MoveRecord:
     def has_reached(self, state: State) -> bool:
         """Return whether the move is at or past `state`; always False for a quarantined move."""
         return self.state in STEPS and STEPS.index(self.state) >= STEPS.index(state)
+
+
+class MoveUpdate(TypedDict, total=False):
+    """What a step may change in its move, besides the state. `details` are merged into the stored ones."""
+
+    source: str
+    target: str
+    row_count: int
+    bytes_before: int
+    bytes_after: int
+    checkpoints_passed: int
+    problem: str
+    details: MoveDetails
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,8 +120,8 @@ def fingerprint_from_json(value: Mapping[str, Any] | None) -> Fingerprint | None
     return Fingerprint(value["rows"], columns, value.get("version", 2 if is_of_documents else 1))
 
 
-def before_of(record: UnitRecord) -> dict[str, Any]:
-    """Describe the copy that a move supersedes, as the move's details. An undo restores the record from this."""
+def superseding(record: UnitRecord) -> MoveDetails:
+    """Return the details of a move that supersedes this copy."""
     fingerprint = fingerprint_to_json(record.fingerprint) if record.fingerprint else None
-    before = {"tier": record.tier, "rows": record.row_count, "sha256": record.sha256, "fingerprint": fingerprint}
-    return {"before": before}
+    copy = SupersededCopy(tier=record.tier, row_count=record.row_count, sha256=record.sha256, fingerprint=fingerprint)
+    return MoveDetails(superseded=copy)

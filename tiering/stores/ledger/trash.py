@@ -6,15 +6,15 @@ Both lock the rows of the copies that they work on, so a copy is either destroye
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import astuple
 from datetime import datetime
-from typing import Any
 
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import State, Transition, Unit
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord
 from tiering.stores.ledger.units import LEASE_SPACE, TRASH_COLUMNS, audit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
@@ -131,14 +131,14 @@ def block_moves(connection: Connection, unit: Unit, operation: str) -> int | Non
 
 
 def insert_move(
-    connection: Connection, unit: Unit, transition: Transition, state: State, source: str, details: Mapping[str, Any]
+    connection: Connection, unit: Unit, transition: Transition, state: State, source: str, details: MoveDetails
 ) -> MoveRecord:
     """Record a move that was requested instead of planned. The caller has called `block_moves`."""
     move_id = fetch_value(
         connection,
         """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state, source, details)
            VALUES (%s, %s, %s, %s, %s, %s, %s, %s) RETURNING move_id""",
-        (*astuple(unit), transition, state, source, json.dumps(dict(details))),
+        (*astuple(unit), transition, state, source, json.dumps(details.to_json())),
     )
     return MoveRecord(move_id, unit, transition, state, source, "", details, 0, 0, 0, 0, {}, "", "", 0)
 
@@ -152,13 +152,13 @@ def take_leases(connection: Connection, unit: Unit, move_ids: Sequence[int], ope
 
 def mark_undone(connection: Connection, move_ids: Sequence[int], generation: int) -> None:
     """Record that moves were undone, and the unit's generation afterwards. An open move ends without a commit."""
-    details = {"undone": generation, "unsettled": None}
+    details = MoveDetails(undone_generation=generation, has_unretired_source=None)
     execute(
         connection,
         """UPDATE tiering.move SET details = details || %s::jsonb, lease_epoch = lease_epoch + 1,
                   state = CASE WHEN state = ANY(%s) THEN 'RECLAIMED' ELSE state END, changed_at = clock_timestamp()
            WHERE move_id = ANY(%s)""",
-        (json.dumps(details), [str(state) for state in OPEN_STATES], list(move_ids)),
+        (json.dumps(details.to_json()), [str(state) for state in OPEN_STATES], list(move_ids)),
     )
     execute(connection, "UPDATE tiering.trash SET keep_until = NULL WHERE move_id = ANY(%s)", (list(move_ids),))
 

@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple
 from datetime import datetime
-from typing import Any
+from typing import Any, Unpack
 
 import psycopg2
 from psycopg2.extensions import connection as Connection
@@ -19,10 +19,12 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Move, Plan, State, StorageClass, Tier, Transition, Unit
 from tiering.stores.ledger.kept import require_not_kept
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import (
     OPEN_STATES,
     HoldRecord,
     MoveRecord,
+    MoveUpdate,
     TrashRecord,
     UnitRecord,
     fingerprint_from_json,
@@ -45,8 +47,8 @@ _TIERS, _CLASSES = {str(tier): tier for tier in Tier}, {str(name): name for name
 
 
 def _move(row: Sequence[Any]) -> MoveRecord:
-    unit = Unit(row[1], row[2], row[3], row[4])
-    return MoveRecord(row[0], unit, Transition(row[5]), State(row[6]), *row[7:])
+    unit, details = Unit(row[1], row[2], row[3], row[4]), MoveDetails.from_json(row[9])
+    return MoveRecord(row[0], unit, Transition(row[5]), State(row[6]), row[7], row[8], details, *row[10:])
 
 
 class Ledger:
@@ -157,13 +159,7 @@ class Ledger:
                 connection.close()
 
     def advance(
-        self,
-        connection: Connection,
-        record: MoveRecord,
-        state: State,
-        *,
-        details: Mapping[str, Any] | None = None,
-        **columns: Any,
+        self, connection: Connection, record: MoveRecord, state: State, **update: Unpack[MoveUpdate]
     ) -> MoveRecord:
         """Set a move's state in the caller's transaction, if its lease epoch and state still match `record`.
 
@@ -171,15 +167,14 @@ class Ledger:
             connection: the transaction that also contains the step's effects.
             record: the move as leased or as last advanced.
             state: the next state, or the same one to record a target before writing it.
-            details: merged into the move's details.
-            columns: source, target, row_count, bytes_before, bytes_after, checkpoints_passed, problem.
+            update: the other changes.
 
         Raises:
             LeaseHeld: another run took the lease or advanced the move.
         """
-        allowed = {"source", "target", "row_count", "bytes_before", "bytes_after", "checkpoints_passed", "problem"}
-        assert columns.keys() <= allowed, f"not columns of a move: {columns.keys() - allowed}"
-        sets = "".join(f", {name} = %({name})s" for name in columns)
+        assert update.keys() <= MoveUpdate.__optional_keys__, f"not all are columns of a move: {list(update)}"
+        details = update.pop("details", MoveDetails())
+        sets = "".join(f", {name} = %({name})s" for name in update)
         row = fetch_one(
             connection,
             f"""UPDATE tiering.move SET state = %(state)s, changed_at = clock_timestamp(),
@@ -188,11 +183,11 @@ class Ledger:
                 RETURNING {_MOVE_COLUMNS}""",
             {
                 "state": state,
-                "details": json.dumps(dict(details or {})),
+                "details": json.dumps(details.to_json()),
                 "move_id": record.move_id,
                 "previous": record.state,
                 "epoch": record.lease_epoch,
-                **columns,
+                **update,
             },
         )
         if row is None:
@@ -212,10 +207,10 @@ class Ledger:
         if fetch_one(connection, statement, (record.move_id, record.lease_epoch)) is None:
             raise _lost("hold lease", record)
 
-    def advance_and_commit(self, record: MoveRecord, state: State, **kwargs: Any) -> MoveRecord:
+    def advance_and_commit(self, record: MoveRecord, state: State, **update: Unpack[MoveUpdate]) -> MoveRecord:
         """Call `advance` in its own transaction."""
         with self.database.transaction("advance", str(record)) as connection:
-            return self.advance(connection, record, state, **kwargs)
+            return self.advance(connection, record, state, **update)
 
     def note_seconds(self, stage: str, seconds: Mapping[int, float]) -> None:
         """Record how long a stage took for each move. Only used in reports, so it needs no lease."""

@@ -1,0 +1,158 @@
+"""`MoveDetails`: what the steps of a move record for each other, for an undo and for the sweep."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Annotated, Any
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
+
+from tiering.model import State, StorageClass, Tier, TimeFormat
+
+FingerprintJson = dict[str, Any]
+"""A fingerprint as `fingerprint_to_json` writes it. Most readers of a move do not need it parsed."""
+
+_KEYS = {
+    "is_checked": "checked",
+    "is_copied_at_check": "copied_at_check",
+    "resume_state": "quarantined_at",
+    "has_unretired_source": "unsettled",
+    "superseded": "before",
+    "undone_generation": "undone",
+    "object_key": "key",
+    "stage_table": "stage",
+    "late_table": "late",
+    "compressed_fingerprint": "rows",
+    "segments_stamp": "stamp",
+    "copied_fingerprint": "print",
+    "ids_digest": "ids",
+    "untyped_counts": "untyped",
+    "trash_collections": "sources",
+    "has_replaced_documents": "replaced",
+    "unusual_reason": "unusual",
+    "is_accepted": "accepted",
+    "delete_number": "delete",
+    "selected_count": "selected",
+    "is_given_back": "given_back",
+    "mark_number": "mark",
+}
+"""Attribute → its key in the JSON, where they differ. The ledger's SQL uses the keys."""
+
+
+class SupersededCopy(BaseModel):
+    """The copy of a unit that a move replaced. An undo restores the unit's record from this."""
+
+    model_config = ConfigDict(frozen=True, populate_by_name=True, defer_build=True)
+
+    tier: Tier
+    row_count: int = Field(validation_alias="rows", serialization_alias="rows")
+    sha256: str = ""
+    fingerprint: FingerprintJson | None = None
+
+
+class MoveDetails(BaseModel):
+    """The JSON object in `tiering.move.details`.
+
+    An instance also serves as an update: only the attributes that were passed to it are written.
+    """
+
+    model_config = ConfigDict(
+        frozen=True, populate_by_name=True, alias_generator=lambda name: _KEYS.get(name, name), defer_build=True
+    )
+
+    # Every transition
+    is_checked: bool = False
+    """The checkpoint has passed, or was overridden."""
+    has_validation: bool = False
+    """The checkpoint has stored a validation result."""
+    is_copied_at_check: bool | None = None
+    """The check step made the copy. The copy step clears this, so that a later attempt copies again."""
+    resume_state: State | None = None
+    """Where a quarantined move continues after its release."""
+    is_unequal: bool = False
+    """It was quarantined because the copy differs from its source."""
+    superseded: SupersededCopy | None = None
+    """Set by a merge, an expiry, an untier, and a delete that rewrote the unit."""
+    undone_generation: int = 0
+    """The generation that the unit got when this move was undone or cancelled; 0 if it stands."""
+
+    # A copy in the lake
+    object_key: str = ""
+    sha256: str = ""
+    field_id_max: int | None = None
+    """The newest column in the file. Later ones have their initial default in all of its rows."""
+    fingerprint: FingerprintJson | None = None
+    """Of the object, once it is verified."""
+
+    # Tables
+    partition: str = ""
+    """The name that the owner gave to the unit's partition."""
+    partition_objects: tuple[tuple[str, str, str], ...] = ()
+    """That partition's own indexes, keys and grants, as `existing.own_objects` lists them."""
+    stage_table: str = ""
+    """The table in which a merge builds the next generation."""
+    late_table: Annotated[str, BeforeValidator(lambda stored: "" if stored is True else stored)] = ""
+    """A merge's late rows in the warm database. Releases up to 0.3.0 also stored `true` here, for late documents."""
+    compressed_fingerprint: FingerprintJson | None = None
+    """Of the rows before their compression."""
+    segments_stamp: str = ""
+    """Identifies the segments that were found to have `compressed_fingerprint`."""
+
+    # Documents
+    copied_fingerprint: FingerprintJson | None = None
+    """Of the bytes that the source sent."""
+    ids_digest: str = ""
+    """Of the copied `_id`s, to notice a change of the source before the commit."""
+    untyped_counts: dict[str, int] = Field(default_factory=dict)
+    """Declared field → how many of its values are of another type."""
+    has_unretired_source: bool | None = None
+    """The move is committed, but its source still has the documents. Cleared with None."""
+    trash_collections: dict[str, str] | None = None
+    """`hot` or `warm` → the collection that receives the source's documents."""
+    has_replaced_documents: bool = False
+    """A merge has overwritten warm documents, whose old versions are in the trash."""
+
+    # A change of storage class
+    storage_class: StorageClass = StorageClass.STANDARD
+    class_before: StorageClass = StorageClass.STANDARD
+    etag: str = ""
+    """Of the object in its new class."""
+
+    # Expiry
+    overdue_at: datetime | None = None
+    """When a hot-to-warm move or a merge found its rows already past their retention."""
+    expired_at: datetime | None = None
+    unusual_reason: str = ""
+    keep_until: datetime | None = None
+    """Until when the trash of an unusual expiry is kept."""
+    is_accepted: bool = False
+    """An operator has declared the expiry as intended."""
+
+    # Delete
+    delete_number: int = 0
+    selected_count: int = 0
+    tier: Tier = Tier.HOT
+    """Where the unit was when its rows were selected."""
+    time_format: TimeFormat = TimeFormat.DATE
+    time_zone: str = ""
+    """With `time_format`, how the deleted documents were dated. The policy may change before an undo."""
+    is_given_back: bool = False
+    """The delete has been undone."""
+
+    # Untier
+    mark_number: int = 0
+    """The high-water mark that was written after the hot store had the rows."""
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, object]) -> MoveDetails:
+        """Parse the stored object. Unknown keys are ignored, and null means the default."""
+        return cls.model_validate({key: value for key, value in stored.items() if value is not None})
+
+    def to_json(self) -> dict[str, object]:
+        """Return the attributes that were set, under their stored keys."""
+        return self.model_dump(mode="json", by_alias=True, exclude_unset=True)
+
+    def __or__(self, other: MoveDetails) -> MoveDetails:
+        """Combine two updates; the right one wins."""
+        return self.model_copy(update={name: getattr(other, name) for name in other.model_fields_set})
