@@ -14,6 +14,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.deletion import plan
 from tiering.deletion.condition import find_in_files
+from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.request import Request, Target
 from tiering.deletion.stores import ledger as deletes
 from tiering.lifecycle import lake_file, readable
@@ -43,9 +44,111 @@ def _trash(work: Work) -> Place:
     )
 
 
-def trash_of(work: Work) -> tuple[str, str]:
-    """Return the store and the location of the unit's deleted documents."""
-    return "documents", trash.trash_location(_trash(work), "hot", None if plan.is_undated(work.unit) else work.unit)
+class DocumentDeletion(DeletionEffects):
+    """Deletes from a collection's units."""
+
+    def trash_of(self, work: Work) -> tuple[str, str]:
+        """Return the store and the location of the unit's deleted documents."""
+        return "documents", trash.trash_location(_trash(work), "hot", None if plan.is_undated(work.unit) else work.unit)
+
+    def versions(self, request: Request, unit: Unit, keys: Set[bytes]) -> set[bytes]:
+        """Hash the unit's hot and warm documents that have these `_id`s."""
+        sides = (side(request.stores, request.dataset) for side in (places.hot, places.warm))
+        batches = (_within(request.dataset, unit, batch) for place in sides for batch in _find(place, keys))
+        return {bytes(row) for batch in batches for row in digests(batch)}
+
+    def hide_elsewhere(self, stores: Stores, dataset: Dataset, targets: Sequence[Target]) -> None:
+        """Record as superseded the older versions in other units' files, left behind when a document's time changed.
+
+        Only the hot or warm document hides them, so they would reappear. The next merge of those units removes them.
+        """
+        homes = {key: target.unit.begin for target in targets if target.versions for key in target.keys}
+        records = stores.ledger.units(dataset.name, fingerprints=False) if homes else []
+        cold = [record for record in records if record.tier is Tier.COLD and not readable.is_out_of_lake(record)]
+        for unit, found in find_in_files(stores, cold, homes).items():
+            others = [key for key in found if homes[key] != unit.begin]
+            sides = (places.hot(stores, dataset), places.warm(stores, dataset))
+            newer = [key for place in sides for batch in _find(place, others) for key in ids(batch)]
+            with stores.warm.transaction("supersede", unit.name) as connection:
+                put_superseded(connection, unit, newer)
+
+    def has_unretired_source(self, request: Request, connection: Connection, unit: Unit) -> bool:
+        """Return whether a committed move has yet to remove the documents that it copied."""
+        return deletes.has_unsettled(connection, unit)
+
+    def rewrite(self, work: Work, target: Target, old: UnitRecord) -> tuple[MoveRecord, int] | None:
+        """Remove the documents from a warm unit, or write and verify a cold unit's file without them.
+
+        Returns:
+            The VERIFIED move, and how many of the documents no newer version hides. None if the unit has none of them.
+        """
+        if old.tier is Tier.COLD:
+            return _rewrite_file(work, target, old)
+        warm = documents.warm_of(work)
+        if not any(len(_within(work.dataset, work.unit, batch)) for batch in _find(warm, target.keys)):
+            return None
+        work = work.at(work.advance_and_commit(State.COPIED, target=warm.collection))
+        with documents.fenced(work), work.stores.warm.transaction("delete from", str(work.unit)) as connection:
+            require_no_hold(work, connection, "delete from")  # they go now, not at the commit
+            count = _remove_warm(work, connection, target)
+        return work.verified(row_count=warm.count(work.unit)), count
+
+    def commit(self, work: Work, connection: Connection, old: UnitRecord) -> MoveRecord:
+        """Record the unit's next generation. A unit that has no documents left leaves the ledger."""
+        if old.tier is Tier.COLD:
+            rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
+            if work.record.row_count:
+                return lake_file.publish(work, connection, replaces=old)
+            lake_file.withdraw(work, connection, old)
+            clear_superseded(connection, work.unit)
+        warm = documents.warm_of(work)
+        count = warm.count(work.unit)  # of a cold unit, those that changed during its export
+        if count:
+            size = warm.documents.size_bytes(warm.collection, count)
+            work.stores.ledger.put_unit(
+                connection, UnitRecord(work.unit, Tier.WARM, warm.collection, False, count, size)
+            )
+        else:
+            ledger.forget_unit(connection, work.unit)
+        return work.advance(connection, State.COMMITTED, target=warm.collection, row_count=count)
+
+    def delete_hot(self, work: Work, connection: Connection, target: Target) -> int:
+        """Move the documents that have not changed to the trash, those left in the warm collection first."""
+        count, hot = _remove_warm(work, connection, target), documents.hot_of(work)
+        if target.home:
+            _recount(work, connection, target.unit)
+        for batch in _find(hot, target.keys):
+            if _keep(work, seen := _unchanged(batch, target)):
+                count += hot.documents.remove_unchanged(hot.collection, seen)
+        return count
+
+    def retire_if_empty(self, work: Work, connection: Connection) -> bool:
+        """Return whether an open move to the warm tier has no documents left. If so, its copy becomes trash."""
+        warm = documents.warm_of(work)
+        if documents.hot_of(work).count(work.unit):
+            return False
+        if warm.count(work.unit):
+            work.trash(connection, "documents", trash.trash_location(warm, "warm", work.unit))
+        return True
+
+    def give_back(self, work: Work, connection: Connection, item: TrashRecord, home: UnitRecord | None) -> int:
+        """Insert the deleted documents whose `_id` is in no tier into the hot collection; return how many."""
+        place, hot = trash.open_trash(work.stores, work.dataset, item), documents.hot_of(work)
+        if place is None:  # the delete was killed before it removed any
+            return 0
+        then = work.record.details.time_format, work.record.details.time_zone
+        place = replace(
+            place, time_field=TimeField(work.dataset.time_column, *then)
+        )  # the policy may have changed since
+        stored: set[bytes] = set()
+        if home and home.tier is Tier.COLD:
+            stored = {key for batch in documents.file_batches(work.stores, work.dataset, home) for key in ids(batch)}
+            stored -= {entry.key for entry in list_superseded(connection, work.dataset.name, work.unit.begin)}
+        count = 0
+        for batch in place.read_undated() if plan.is_undated(work.unit) else place.read(work.unit):
+            if len(absent := unseen(unseen(batch, stored), _ids_in(documents.warm_of(work), batch))):
+                count += hot.documents.insert_missing(hot.collection, absent)
+        return count
 
 
 def _find(place: Place, keys: Iterable[bytes]) -> Iterator[RawBatch]:
@@ -74,52 +177,6 @@ def _unchanged(batch: RawBatch, target: Target) -> RawBatch:
     )
 
 
-def versions(request: Request, unit: Unit, keys: Set[bytes]) -> set[bytes]:
-    """Hash the unit's hot and warm documents that have these `_id`s."""
-    sides = (side(request.stores, request.dataset) for side in (places.hot, places.warm))
-    batches = (_within(request.dataset, unit, batch) for place in sides for batch in _find(place, keys))
-    return {bytes(row) for batch in batches for row in digests(batch)}
-
-
-def hide_elsewhere(stores: Stores, dataset: Dataset, targets: Sequence[Target]) -> None:
-    """Record as superseded the older versions in the files of other units, left behind when a document's time changed.
-
-    Only the hot or warm document hides them, so they would reappear. The next merge of those units removes them.
-    """
-    homes = {key: target.unit.begin for target in targets if target.versions for key in target.keys}
-    records = stores.ledger.units(dataset.name, fingerprints=False) if homes else []
-    cold = [record for record in records if record.tier is Tier.COLD and not readable.is_out_of_lake(record)]
-    for unit, found in find_in_files(stores, cold, homes).items():
-        others = [key for key in found if homes[key] != unit.begin]
-        sides = (places.hot(stores, dataset), places.warm(stores, dataset))
-        newer = [key for place in sides for batch in _find(place, others) for key in ids(batch)]
-        with stores.warm.transaction("supersede", unit.name) as connection:
-            put_superseded(connection, unit, newer)
-
-
-def has_unretired_source(request: Request, connection: Connection, unit: Unit) -> bool:
-    """Return whether a committed move has yet to remove the documents that it copied."""
-    return deletes.has_unsettled(connection, unit)
-
-
-def rewrite(work: Work, target: Target, old: UnitRecord) -> tuple[MoveRecord, int] | None:
-    """Remove the documents from a warm unit, or write and verify a cold unit's file without them.
-
-    Returns:
-        The VERIFIED move, and how many of the documents no newer version hides. None if the unit has none of them.
-    """
-    if old.tier is Tier.COLD:
-        return _rewrite_file(work, target, old)
-    warm = documents.warm_of(work)
-    if not any(len(_within(work.dataset, work.unit, batch)) for batch in _find(warm, target.keys)):
-        return None
-    work = work.at(work.advance_and_commit(State.COPIED, target=warm.collection))
-    with documents.fenced(work), work.stores.warm.transaction("delete from", str(work.unit)) as connection:
-        require_no_hold(work, connection, "delete from")  # they go now, not at the commit
-        count = _remove_warm(work, connection, target)
-    return work.verified(row_count=warm.count(work.unit)), count
-
-
 def _rewrite_file(work: Work, target: Target, old: UnitRecord) -> tuple[MoveRecord, int] | None:
     stores, dataset = work.stores, work.dataset
     readable.require_readable(stores, old, work.now)
@@ -140,7 +197,7 @@ def _rewrite_file(work: Work, target: Target, old: UnitRecord) -> tuple[MoveReco
     if old.fingerprint:
         together = documents.sum_of([documents.copied_fingerprint(work), gone.fingerprint])
         require_equal(f"{work.unit} (remaining and deleted documents)", old.fingerprint, together)
-    return warm_to_cold.verify(work), count
+    return warm_to_cold.DocumentWarmToCold().verify(work), count
 
 
 def _keep(work: Work, batch: RawBatch) -> int:
@@ -186,60 +243,3 @@ def _recount(work: Work, connection: Connection, unit: Unit) -> None:
     for record in units(connection, unit.dataset, unit.begin, fingerprints=False):
         if record.tier is Tier.WARM:
             ledger.recount_unit(connection, record.unit, documents.warm_of(work).count(record.unit))
-
-
-def commit(work: Work, connection: Connection, old: UnitRecord) -> MoveRecord:
-    """Record the unit's next generation. A unit that has no documents left leaves the ledger."""
-    if old.tier is Tier.COLD:
-        rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
-        if work.record.row_count:
-            return lake_file.publish(work, connection, replaces=old)
-        lake_file.withdraw(work, connection, old)
-        clear_superseded(connection, work.unit)
-    warm = documents.warm_of(work)
-    count = warm.count(work.unit)  # of a cold unit, those that changed during its export
-    if count:
-        size = warm.documents.size_bytes(warm.collection, count)
-        work.stores.ledger.put_unit(connection, UnitRecord(work.unit, Tier.WARM, warm.collection, False, count, size))
-    else:
-        ledger.forget_unit(connection, work.unit)
-    return work.advance(connection, State.COMMITTED, target=warm.collection, row_count=count)
-
-
-def delete_hot(work: Work, connection: Connection, target: Target) -> int:
-    """Move the documents that have not changed to the trash, those left in the warm collection first."""
-    count, hot = _remove_warm(work, connection, target), documents.hot_of(work)
-    if target.home:
-        _recount(work, connection, target.unit)
-    for batch in _find(hot, target.keys):
-        if _keep(work, seen := _unchanged(batch, target)):
-            count += hot.documents.remove_unchanged(hot.collection, seen)
-    return count
-
-
-def retire_if_empty(work: Work, connection: Connection) -> bool:
-    """Return whether an open move to the warm tier has no documents left. If so, what it has copied becomes trash."""
-    warm = documents.warm_of(work)
-    if documents.hot_of(work).count(work.unit):
-        return False
-    if warm.count(work.unit):
-        work.trash(connection, "documents", trash.trash_location(warm, "warm", work.unit))
-    return True
-
-
-def give_back(work: Work, connection: Connection, item: TrashRecord, home: UnitRecord | None) -> int:
-    """Insert the deleted documents whose `_id` is in no tier into the hot collection; return how many."""
-    place, hot = trash.open_trash(work.stores, work.dataset, item), documents.hot_of(work)
-    if place is None:  # the delete was killed before it removed any
-        return 0
-    then = work.record.details.time_format, work.record.details.time_zone
-    place = replace(place, time_field=TimeField(work.dataset.time_column, *then))  # the policy may have changed since
-    stored: set[bytes] = set()
-    if home and home.tier is Tier.COLD:
-        stored = {key for batch in documents.file_batches(work.stores, work.dataset, home) for key in ids(batch)}
-        stored -= {entry.key for entry in list_superseded(connection, work.dataset.name, work.unit.begin)}
-    count = 0
-    for batch in place.read_undated() if plan.is_undated(work.unit) else place.read(work.unit):
-        if len(absent := unseen(unseen(batch, stored), _ids_in(documents.warm_of(work), batch))):
-            count += hot.documents.insert_missing(hot.collection, absent)
-    return count

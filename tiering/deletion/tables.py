@@ -8,6 +8,7 @@ from contextlib import closing
 import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
+from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.request import Request, Target
 from tiering.deletion.stores.postgres import KEYS, ROWS, Rows
 from tiering.lifecycle import lake_file
@@ -28,72 +29,120 @@ from tiering.stores.postgres.connection import identifier
 from tiering.stores.warm.rehydrate import forget_copy
 
 
-def trash_of(work: Work) -> tuple[str, str]:
-    """Return the store and the name of the table that keeps the unit's deleted rows."""
-    return "hot", tables.trash_table(work.unit, work.record.details.delete_number, "deleted")
+class TableDeletion(DeletionEffects):
+    """Deletes from a table's units."""
+
+    def trash_of(self, work: Work) -> tuple[str, str]:
+        """Return the store and the name of the table that keeps the unit's deleted rows."""
+        return "hot", _trash_table(work)
+
+    def versions(self, request: Request, unit: Unit, keys: Set[bytes]) -> set[bytes]:
+        """Hash the hot, late and sealed rows that have these keys."""
+        with request.stores.hot.transaction("delete from", unit.name) as connection:
+            rows = Rows(
+                connection,
+                request.dataset,
+                unit,
+                [c.name for c in request.read_layout(request.dataset).require_compatible()],
+            )
+            rows.load_keys(tables.hot_parent(request.dataset), keys)
+            return rows.digests()
+
+    def hide_elsewhere(self, stores: Stores, dataset: Dataset, targets: Sequence[Target]) -> None:
+        """Do nothing: the time is part of a row's key, so all its versions are in one unit."""
+
+    def has_unretired_source(self, request: Request, connection: Connection, unit: Unit) -> bool:
+        """Return whether the hot database still has the sealed rows of a move that has committed."""
+        if request.stores.is_one_database:
+            return False
+        with request.stores.hot.transaction("delete from", unit.name, read_only=True) as hot:
+            return tables.find(hot, request.dataset, tables.sealed_parent(unit.dataset), unit) is not None
+
+    def rewrite(self, work: Work, target: Target, old: UnitRecord) -> tuple[MoveRecord, int] | None:
+        """Copy the unit without the keys, verify the copy, and keep the rows that it lacks in the trash.
+
+        Returns:
+            The VERIFIED move, and how many of those rows no hot row hides. None if the copy has none of the keys.
+        """
+        stores, subject, stored = work.stores, str(work.unit), work.stored_columns()
+        stage, gone = merge.stage_unit(work, old), tables.stage_table(work.unit, "late")
+        hot_to_warm.create_stage(work, gone)
+        with stores.warm.transaction("delete from", subject) as connection:
+            rows = _rows(work, connection, stored)
+            rows.load_keys(stage, target.keys)
+            if not rows.copy_chosen(stage, gone):
+                rows.drop_stage(stage, gone)
+                return None
+        # A cold unit was compared with its recorded fingerprint when it was loaded.
+        source = identifier(stage) if old.tier is Tier.COLD else lake_file.warm_relation(work, stored)
+        others = merge.fingerprint_by_keys(work, source, gone, stored, is_late=False)
+        with stores.warm.transaction("delete from", subject) as connection:
+            _rows(work, connection).leave_out(stage, gone)
+        work = work.at(work.advance_and_commit(State.SEALED, row_count=others.row_count, bytes_before=old.size_bytes))
+        is_written = old.tier is Tier.COLD and others.row_count > 0
+        if is_written:
+            work = work.at(lake_file.write_object(work, identifier(stage), stored))
+        else:
+            work = work.at(work.advance_and_commit(State.COPIED, target=stage))
+        left = fingerprint_of(stores.warm, identifier(stage), work.dataset, stored, subject)
+        if others.row_count or left.row_count:
+            verify_copy(f"{subject} (remaining rows)", others, left, old.size_bytes)
+        written = lake_file.verify_object(work, identifier(stage), stored) if is_written else None
+        count = _keep(work, gone)
+        return work.verified(details=MoveDetails(fingerprint=fingerprint_to_json(written) if written else None)), count
+
+    def commit(self, work: Work, connection: Connection, old: UnitRecord) -> MoveRecord:
+        """Swap the copies. A unit that has no rows left leaves the ledger, like one that never had any."""
+        stage = tables.stage_table(work.unit, "rows")
+        _rows(work, connection).drop_stage(tables.stage_table(work.unit, "late"))
+        if work.record.row_count:
+            return merge.swap(work, connection, old, stage)
+        _rows(work, connection).drop_stage(stage)
+        if old.tier is Tier.COLD:
+            forget_copy(connection, work.stores.warm_tables, work.dataset, work.unit.begin)
+            lake_file.withdraw(work, connection, old)
+        else:
+            work.trash_partition(connection, old, "old")
+        ledger.forget_unit(connection, work.unit)
+        return work.record
+
+    def delete_hot(self, work: Work, connection: Connection, target: Target) -> int:
+        """Move the hot, late and sealed rows that have not changed to the trash atomically; return how many."""
+        with in_hot(work, connection) as hot:
+            rows = _rows(work, hot)
+            rows.load_keys(tables.hot_parent(work.dataset), target.keys)
+            return rows.delete_unchanged(target.versions, _trash_table(work))
+
+    def retire_if_empty(self, work: Work, connection: Connection) -> bool:
+        """Return whether an open move to the warm tier has no rows left. If so, its sealed table becomes trash."""
+        with in_hot(work, connection) as hot:
+            sealed = _rows(work, hot).sealed_table()
+            if sealed is None:
+                return not _rows(work, hot).has_hot_rows()
+            if tables.has_rows(hot, sealed):
+                return False
+            trash = tables.trash_table(work.unit, work.record.move_id, "hot")
+            hot_to_warm.retire_hot(hot, work.dataset.name, sealed, trash)
+            late_guard.remove_unit(hot, work.unit)
+            work.trash(connection, "hot", trash)
+            return True
+
+    def give_back(self, work: Work, connection: Connection, item: TrashRecord, home: UnitRecord | None) -> int:
+        """Insert the deleted rows into the hot table, except those whose key is in any tier; return how many."""
+        key = tuple(column for column in work.columns() if column.name in work.dataset.key)
+        with in_hot(work, connection) as hot:
+            if not tables.exists(hot, item.location):  # the delete was killed, or an erasure has emptied it
+                return 0
+            rows = _rows(work, hot)
+            rows.create_keys(tables.hot_parent(work.dataset))
+            if home and home.tier is not Tier.EXPIRED:
+                pgcopy.write_rows(hot, identifier(KEYS), key, _read(work, home, key))
+            sources = trashed_names(work, hot, item.location, ledger.field_ids(connection, item))
+            return rows.insert_absent(item.location, sources, initial_defaults(work.columns()))
 
 
 def _rows(work: Work, connection: Connection, columns: Sequence[Column] = ()) -> Rows:
     return Rows(connection, work.dataset, work.unit, [column.name for column in columns or work.columns()])
-
-
-def versions(request: Request, unit: Unit, keys: Set[bytes]) -> set[bytes]:
-    """Hash the hot, late and sealed rows that have these keys."""
-    with request.stores.hot.transaction("delete from", unit.name) as connection:
-        rows = Rows(
-            connection,
-            request.dataset,
-            unit,
-            [c.name for c in request.read_layout(request.dataset).require_compatible()],
-        )
-        rows.load_keys(tables.hot_parent(request.dataset), keys)
-        return rows.digests()
-
-
-def hide_elsewhere(stores: Stores, dataset: Dataset, targets: Sequence[Target]) -> None:
-    """Do nothing: the time is part of a row's key, so all its versions are in one unit."""
-
-
-def has_unretired_source(request: Request, connection: Connection, unit: Unit) -> bool:
-    """Return whether the hot database still has the sealed rows of a move that has committed."""
-    if request.stores.is_one_database:
-        return False
-    with request.stores.hot.transaction("delete from", unit.name, read_only=True) as hot:
-        return tables.find(hot, request.dataset, tables.sealed_parent(unit.dataset), unit) is not None
-
-
-def rewrite(work: Work, target: Target, old: UnitRecord) -> tuple[MoveRecord, int] | None:
-    """Copy the unit without the keys, verify the copy, and keep the rows that it lacks in the trash.
-
-    Returns:
-        The VERIFIED move, and how many of those rows no hot row hides. None if the unit's copy has none of the keys.
-    """
-    stores, subject, stored = work.stores, str(work.unit), work.stored_columns()
-    stage, gone = merge.stage_unit(work, old), tables.stage_table(work.unit, "late")
-    hot_to_warm.create_stage(work, gone)
-    with stores.warm.transaction("delete from", subject) as connection:
-        rows = _rows(work, connection, stored)
-        rows.load_keys(stage, target.keys)
-        if not rows.copy_chosen(stage, gone):
-            rows.drop_stage(stage, gone)
-            return None
-    # A cold unit was compared with its recorded fingerprint when it was loaded.
-    source = identifier(stage) if old.tier is Tier.COLD else lake_file.warm_relation(work, stored)
-    others = merge.fingerprint_by_keys(work, source, gone, stored, is_late=False)
-    with stores.warm.transaction("delete from", subject) as connection:
-        _rows(work, connection).leave_out(stage, gone)
-    work = work.at(work.advance_and_commit(State.SEALED, row_count=others.row_count, bytes_before=old.size_bytes))
-    is_written = old.tier is Tier.COLD and others.row_count > 0
-    if is_written:
-        work = work.at(lake_file.write_object(work, identifier(stage), stored))
-    else:
-        work = work.at(work.advance_and_commit(State.COPIED, target=stage))
-    left = fingerprint_of(stores.warm, identifier(stage), work.dataset, stored, subject)
-    if others.row_count or left.row_count:
-        verify_copy(f"{subject} (remaining rows)", others, left, old.size_bytes)
-    written = lake_file.verify_object(work, identifier(stage), stored) if is_written else None
-    count = _keep(work, gone)
-    return work.verified(details=MoveDetails(fingerprint=fingerprint_to_json(written) if written else None)), count
 
 
 def _keep(work: Work, gone: str) -> int:
@@ -104,60 +153,7 @@ def _keep(work: Work, gone: str) -> int:
         rows = _rows(work, writing)
         rows.create_rows()
         pgcopy.stream_table(reading, identifier(gone), writing, identifier(ROWS), work.columns())
-        return rows.keep_unhidden(trash_of(work)[1])
-
-
-def commit(work: Work, connection: Connection, old: UnitRecord) -> MoveRecord:
-    """Swap the copies. A unit that has no rows left leaves the ledger, like one that never had any."""
-    stage = tables.stage_table(work.unit, "rows")
-    _rows(work, connection).drop_stage(tables.stage_table(work.unit, "late"))
-    if work.record.row_count:
-        return merge.swap(work, connection, old, stage)
-    _rows(work, connection).drop_stage(stage)
-    if old.tier is Tier.COLD:
-        forget_copy(connection, work.stores.warm_tables, work.dataset, work.unit.begin)
-        lake_file.withdraw(work, connection, old)
-    else:
-        work.trash_partition(connection, old, "old")
-    ledger.forget_unit(connection, work.unit)
-    return work.record
-
-
-def delete_hot(work: Work, connection: Connection, target: Target) -> int:
-    """Move the hot, late and sealed rows that have not changed to the trash, in one transaction; return how many."""
-    with in_hot(work, connection) as hot:
-        rows = _rows(work, hot)
-        rows.load_keys(tables.hot_parent(work.dataset), target.keys)
-        return rows.delete_unchanged(target.versions, trash_of(work)[1])
-
-
-def retire_if_empty(work: Work, connection: Connection) -> bool:
-    """Return whether an open move to the warm tier has no rows left. If so, its sealed table becomes trash."""
-    with in_hot(work, connection) as hot:
-        sealed = _rows(work, hot).sealed_table()
-        if sealed is None:
-            return not _rows(work, hot).has_hot_rows()
-        if tables.has_rows(hot, sealed):
-            return False
-        trash = tables.trash_table(work.unit, work.record.move_id, "hot")
-        hot_to_warm.retire_hot(hot, work.dataset.name, sealed, trash)
-        late_guard.remove_unit(hot, work.unit)
-        work.trash(connection, "hot", trash)
-        return True
-
-
-def give_back(work: Work, connection: Connection, item: TrashRecord, home: UnitRecord | None) -> int:
-    """Insert the deleted rows into the hot table, except those whose key is in any tier; return how many."""
-    key = tuple(column for column in work.columns() if column.name in work.dataset.key)
-    with in_hot(work, connection) as hot:
-        if not tables.exists(hot, item.location):  # the delete was killed, or an erasure has emptied it
-            return 0
-        rows = _rows(work, hot)
-        rows.create_keys(tables.hot_parent(work.dataset))
-        if home and home.tier is not Tier.EXPIRED:
-            pgcopy.write_rows(hot, identifier(KEYS), key, _read(work, home, key))
-        sources = trashed_names(work, hot, item.location, ledger.field_ids(connection, item))
-        return rows.insert_absent(item.location, sources, initial_defaults(work.columns()))
+        return rows.keep_unhidden(_trash_table(work))
 
 
 def _read(work: Work, home: UnitRecord, columns: tuple[Column, ...]) -> Iterator[pa.RecordBatch]:
@@ -168,3 +164,7 @@ def _read(work: Work, home: UnitRecord, columns: tuple[Column, ...]) -> Iterator
     with closing(work.stores.warm.connect(f"read {home.unit}")) as reading:
         relation = work.stores.warm_tables.relation(reading, work.dataset, home, work.stored_columns())
         yield from pgcopy.read_batches(reading, relation, columns)
+
+
+def _trash_table(work: Work) -> str:
+    return tables.trash_table(work.unit, work.record.details.delete_number, "deleted")

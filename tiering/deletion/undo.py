@@ -112,7 +112,7 @@ def _give_back(work: Work, reason: str) -> int:
         home = next(iter(units(connection, unit.dataset, unit.begin)), None)
         if home:
             readable.require_readable(stores, home, work.now)
-        count: int = EFFECTS[work.dataset.form].give_back(work, connection, item, home)
+        count = EFFECTS[work.dataset.form].give_back(work, connection, item, home)
         deletes.mark_given_back(connection, work.record)
         work.audit(connection, "undo", delete=work.record.details.delete_number, rows=count, reason=reason)
     return count

@@ -10,14 +10,15 @@ cancels it (lifecycle/cancel.py), and the rows that are left are selected again.
 from __future__ import annotations
 
 from dataclasses import replace
-from types import ModuleType
 
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.deletion import documents, tables
+from tiering.deletion.documents import DocumentDeletion
+from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.request import Request, Target, is_same_copy
 from tiering.deletion.stores import ledger
+from tiering.deletion.tables import TableDeletion
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import marks
 from tiering.lifecycle.cancel import cancel, cancel_if_abandoned
@@ -33,7 +34,7 @@ from tiering.stores.ledger.validations import forget_samples
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
-EFFECTS: dict[Form, ModuleType] = {Form.TABLE: tables, Form.DOCUMENTS: documents}
+EFFECTS: dict[Form, DeletionEffects] = {Form.TABLE: TableDeletion(), Form.DOCUMENTS: DocumentDeletion()}
 
 _patiently = retrying(errors.LeaseHeld, errors.CommitConflict, attempts=60, pause=0.1)
 """Waits about a minute for a run that is moving the unit, or for a lock."""
@@ -151,7 +152,7 @@ def _delete_hot(work: Work, target: Target) -> int:
             elif not (other and ledger.reset_move(connection, other)):
                 require_no_hold(work, connection, "delete from")
                 forget_samples(connection, target.unit)  # a checkpoint may have run since the delete began
-                count: int = effects.delete_hot(work, connection, target)
+                count = effects.delete_hot(work, connection, target)
                 if other and effects.retire_if_empty(work.at(other), connection):
                     trash.mark_undone(connection, [other.move_id], other.unit.generation)
                     details = {"move_id": other.move_id, "reason": "a delete left no rows"}

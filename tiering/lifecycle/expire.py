@@ -11,6 +11,7 @@ from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import rehydrate
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import trash_location
+from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.lifecycle.work import Work, require_no_hold
 from tiering.model import Form, State, StorageClass, Tier
@@ -22,59 +23,66 @@ from tiering.stores.ledger.validations import forget_results
 from tiering.stores.postgres import partitions as tables
 
 
-def seal(work: Work) -> MoveRecord:
-    """Record the source. For a table's unit that has already expired, seal the late rows that have arrived since."""
-    unit = work.home()
-    return merge.seal(work) if unit.tier is Tier.EXPIRED and work.dataset.form is Form.TABLE else work.seal_unit(unit)
+class UnitExpiry(TransitionEffects):
+    """Hides a unit of a table or collection, and trashes its copy."""
 
-
-def copy(work: Work) -> MoveRecord:
-    """Copy the late documents of a unit that has already expired to the move's trash. Otherwise copy nothing."""
-    if work.dataset.form is Form.TABLE or work.home().tier is not Tier.EXPIRED:
-        return work.advance_and_commit(State.COPIED)
-    source, trash = documents.hot_of(work), documents.trash_of(work)
-    tally = documents.Tally()
-    for batch in tally.passing(source.read(work.unit)):
-        record_format(work.stores, work.dataset, work.unit, batch)
-        with documents.fenced(work):
-            trash.documents.insert_missing(trash.collection, batch)
-    details = MoveDetails(copied_fingerprint=fingerprint_to_json(tally.fingerprint))
-    return work.advance_and_commit(
-        State.COPIED, row_count=tally.fingerprint.row_count, bytes_before=tally.size_bytes, details=details
-    )
-
-
-def verify(work: Work) -> MoveRecord:
-    """Advance the move. `retire_source` compares each late document with the trash byte by byte before removing it."""
-    return work.advance_and_commit(State.VERIFIED)
-
-
-def commit(work: Work) -> MoveRecord:
-    """Hide the unit from all readers. Its last fingerprint stays in the ledger and the audit trail.
-
-    Raises:
-        HeldError: the unit is under legal hold; nothing was changed.
-    """
-    with work.commit() as connection:
-        require_no_hold(work, connection)
+    def seal(self, work: Work) -> MoveRecord:
+        """Record the source. For a table's unit that has expired, seal the late rows that have arrived since."""
         unit = work.home()
-        if unit.tier is Tier.COLD:
-            _retire_object(work, connection, unit)
-        details = superseding(unit)
-        if work.dataset.form is Form.DOCUMENTS:
-            _retire_documents(work, connection, unit)
-            details |= MoveDetails(has_unretired_source=unit.tier is Tier.EXPIRED or None)
-        elif unit.tier is Tier.EXPIRED:
-            _retire_late_rows(work, connection)
-        elif unit.tier is not Tier.COLD:
-            work.trash_partition(connection, unit, "expired")
-        last = UnitRecord(work.unit, Tier.EXPIRED, "", False, 0, 0, unit.fingerprint, unit.sha256)
-        work.stores.ledger.put_unit(connection, last)
-        forget_results(connection, work.unit)
-        work.audit(
-            connection, "expire", rows=unit.row_count, bytes=unit.size_bytes, location=unit.location, sha256=unit.sha256
+        if unit.tier is Tier.EXPIRED and work.dataset.form is Form.TABLE:
+            return merge.TableMerge().seal(work)
+        return work.seal_unit(unit)
+
+    def copy(self, work: Work) -> MoveRecord:
+        """Copy the late documents of a unit that has already expired to the move's trash. Otherwise copy nothing."""
+        if work.dataset.form is Form.TABLE or work.home().tier is not Tier.EXPIRED:
+            return work.advance_and_commit(State.COPIED)
+        source, trash = documents.hot_of(work), documents.trash_of(work)
+        tally = documents.Tally()
+        for batch in tally.passing(source.read(work.unit)):
+            record_format(work.stores, work.dataset, work.unit, batch)
+            with documents.fenced(work):
+                trash.documents.insert_missing(trash.collection, batch)
+        details = MoveDetails(copied_fingerprint=fingerprint_to_json(tally.fingerprint))
+        return work.advance_and_commit(
+            State.COPIED, row_count=tally.fingerprint.row_count, bytes_before=tally.size_bytes, details=details
         )
-        return work.advance(connection, State.COMMITTED, details=details)
+
+    def verify(self, work: Work) -> MoveRecord:
+        """Advance the move. `retire_source` compares each late document with the trash before removing it."""
+        return work.advance_and_commit(State.VERIFIED)
+
+    def commit(self, work: Work) -> MoveRecord:
+        """Hide the unit from all readers. Its last fingerprint stays in the ledger and the audit trail.
+
+        Raises:
+            HeldError: the unit is under legal hold; nothing was changed.
+        """
+        with work.commit() as connection:
+            require_no_hold(work, connection)
+            unit = work.home()
+            if unit.tier is Tier.COLD:
+                _retire_object(work, connection, unit)
+            details = superseding(unit)
+            if work.dataset.form is Form.DOCUMENTS:
+                _retire_documents(work, connection, unit)
+                details |= MoveDetails(has_unretired_source=unit.tier is Tier.EXPIRED or None)
+            elif unit.tier is Tier.EXPIRED:
+                _retire_late_rows(work, connection)
+            elif unit.tier is not Tier.COLD:
+                work.trash_partition(connection, unit, "expired")
+            last = UnitRecord(work.unit, Tier.EXPIRED, "", False, 0, 0, unit.fingerprint, unit.sha256)
+            work.stores.ledger.put_unit(connection, last)
+            forget_results(connection, work.unit)
+            work.audit(
+                connection,
+                "expire",
+                rows=unit.row_count,
+                bytes=unit.size_bytes,
+                location=unit.location,
+                sha256=unit.sha256,
+            )
+            return work.advance(connection, State.COMMITTED, details=details)
 
 
 def _retire_object(work: Work, connection: Connection, unit: UnitRecord) -> None:

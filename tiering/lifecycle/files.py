@@ -16,6 +16,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, TypeVar
 
 from tiering import errors
+from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.plan.moves import store_to_back_up
 from tiering.lifecycle.plan.storage_class import RANKS, known_class, next_class, tier_of
 from tiering.model import Dataset, Residence, State, StorageClass, Tier, Transition, Unit
@@ -147,29 +148,100 @@ def _record(bucket: str, dataset: Dataset, begin: datetime, stat: ObjectStat) ->
     )
 
 
-def seal(work: Work) -> MoveRecord:
-    """Record the unit's current objects and their target storage class."""
-    stores, dataset = work.stores, work.dataset
-    if not stores.files.is_versioned():
-        # On a store without atomic conditional copies, an object overwritten during the copy could be lost.
-        hint = f"Enable versioning on bucket {stores.files.bucket}; this does not change its objects."
-        raise errors.PermanentError("seal", str(work.unit), "the files bucket is not versioned", hint)
-    before = _by_unit(stores, dataset).get(work.unit.begin, [])
-    current, wanted = _classes(work, before)
-    old = {record.key: record for record in _sealed(work)}
-    heads = _map_parallel(before, lambda listed: _head_of(work, listed, old.get(listed.key)))
-    records = [record for record in heads if record]
-    with stores.warm.transaction("seal", str(work.unit)) as connection:
-        forget_objects(connection, stores.files.bucket, old.keys() - {record.key for record in records})
-        put_objects(connection, records)
-        return work.advance(
-            connection,
-            State.SEALED,
-            source=stores.files.location(dataset.prefix),
-            row_count=len(records),
-            bytes_before=sum(record.size for record in records),
-            details=MoveDetails(storage_class=wanted, class_before=current),
-        )
+class FileTransition(TransitionEffects):
+    """Changes the storage class of a unit's files, or expires them."""
+
+    def seal(self, work: Work) -> MoveRecord:
+        """Record the unit's current objects and their target storage class."""
+        stores, dataset = work.stores, work.dataset
+        if not stores.files.is_versioned():
+            # On a store without atomic conditional copies, an object overwritten during the copy could be lost.
+            hint = f"Enable versioning on bucket {stores.files.bucket}; this does not change its objects."
+            raise errors.PermanentError("seal", str(work.unit), "the files bucket is not versioned", hint)
+        before = _by_unit(stores, dataset).get(work.unit.begin, [])
+        current, wanted = _classes(work, before)
+        old = {record.key: record for record in _sealed(work)}
+        heads = _map_parallel(before, lambda listed: _head_of(work, listed, old.get(listed.key)))
+        records = [record for record in heads if record]
+        with stores.warm.transaction("seal", str(work.unit)) as connection:
+            forget_objects(connection, stores.files.bucket, old.keys() - {record.key for record in records})
+            put_objects(connection, records)
+            return work.advance(
+                connection,
+                State.SEALED,
+                source=stores.files.location(dataset.prefix),
+                row_count=len(records),
+                bytes_before=sum(record.size for record in records),
+                details=MoveDetails(storage_class=wanted, class_before=current),
+            )
+
+    def copy(self, work: Work) -> MoveRecord:
+        """Change the class of every object that is still in a warmer one. A retry continues with the rest."""
+        if work.record.transition is Transition.EXPIRE:
+            return work.advance_and_commit(State.COPIED)
+        wanted = work.record.details.storage_class
+        todo = [r for r in _sealed(work) if RANKS[known_class(r.storage_class)] < RANKS[wanted]]
+        least = BILLED_BYTES_MIN.get(wanted, 0)
+        if 2 * sum(record.size for record in todo) < least * len(todo):
+            text = "%s: AWS bills each of these small files as %d KB in %s; consider removing that class from `storage`"
+            log.warning(text, work.unit, least >> 10, wanted)
+        for chunk in _chunks(todo):
+            changed = _map_parallel(chunk, lambda record: _changed(work, record, wanted))
+            _update_records(work, chunk, changed)
+        return work.advance_and_commit(State.COPIED, target=work.stores.files.location(work.dataset.prefix))
+
+    def verify(self, work: Work) -> MoveRecord:
+        """Check each object's class, size and ETag, and then delete the version that it was copied from.
+
+        Raises:
+            FingerprintMismatch: an object is not in the target class.
+        """
+        if work.record.transition is Transition.EXPIRE:
+            return work.advance_and_commit(State.VERIFIED)
+        wanted = work.record.details.storage_class
+        kept: list[ObjectRecord] = []
+        for chunk in _chunks(_sealed(work)):
+            checked = _map_parallel(chunk, lambda record: _finished(work, record))
+            _update_records(work, chunk, checked)
+            kept += [record for record in checked if record]
+        wrong = [record for record in kept if RANKS[known_class(record.storage_class)] < RANKS[wanted]]
+        if wrong:
+            raise errors.FingerprintMismatch(
+                "verify",
+                str(work.unit),
+                f"{plural(len(wrong), 'object')} not in {wanted}, including {wrong[0].location}",
+                "The objects are unchanged. Check that the object store supports this class.",
+            )
+        size = sum(record.size for record in kept)
+        return work.verified(row_count=len(kept), bytes_after=size)
+
+    def commit(self, work: Work) -> MoveRecord:
+        """Record the unit's class and tier, or its expiry.
+
+        Raises:
+            HeldError: the unit would expire but is under legal hold; nothing was changed.
+        """
+        from tiering.lifecycle.work import require_no_hold  # a slow import, which `survey` must not pay for
+
+        record, details = work.record, work.record.details
+        location = work.stores.files.location(work.dataset.prefix)
+        now_in = details.storage_class
+        with work.commit() as connection:
+            if record.transition is Transition.EXPIRE:
+                require_no_hold(work, connection)
+                was = details.class_before
+                last = UnitRecord(work.unit, Tier.EXPIRED, location, False, 0, 0, storage_class=was)
+                work.stores.ledger.put_unit(connection, last)
+                work.trash(connection, "files", f"{location}#{work.unit}", record.bytes_before)
+                work.audit(connection, "expire", rows=record.row_count, bytes=record.bytes_before, location=location)
+            elif now_in is not StorageClass.STANDARD:
+                unit = UnitRecord(work.unit, tier_of(now_in), location, False, record.row_count, record.bytes_after)
+                work.stores.ledger.put_unit(connection, replace(unit, storage_class=now_in))
+                work.audit(
+                    connection, "archive", objects=record.row_count, bytes=record.bytes_after, storage_class=now_in,
+                    before=details.class_before,
+                )  # fmt: skip
+            return work.advance(connection, State.COMMITTED)
 
 
 def _classes(work: Work, objects: Iterable[ObjectRecord]) -> tuple[StorageClass, StorageClass]:
@@ -202,22 +274,6 @@ def _head_of(work: Work, listed: ObjectRecord, known: ObjectRecord | None) -> Ob
     return replace(listed, etag=stat.etag, storage_class=stat.storage_class)
 
 
-def copy(work: Work) -> MoveRecord:
-    """Change the class of every object that is still in a warmer one. A retry continues with the rest."""
-    if work.record.transition is Transition.EXPIRE:
-        return work.advance_and_commit(State.COPIED)
-    wanted = work.record.details.storage_class
-    todo = [r for r in _sealed(work) if RANKS[known_class(r.storage_class)] < RANKS[wanted]]
-    least = BILLED_BYTES_MIN.get(wanted, 0)
-    if 2 * sum(record.size for record in todo) < least * len(todo):
-        text = "%s: AWS bills each of these small files as %d KB in %s; consider removing that class from `storage`"
-        log.warning(text, work.unit, least >> 10, wanted)
-    for chunk in _chunks(todo):
-        changed = _map_parallel(chunk, lambda record: _changed(work, record, wanted))
-        _update_records(work, chunk, changed)
-    return work.advance_and_commit(State.COPIED, target=work.stores.files.location(work.dataset.prefix))
-
-
 def _changed(work: Work, record: ObjectRecord, wanted: StorageClass) -> ObjectRecord | None:
     """Change one object's class. Return None if the object was deleted or replaced."""
     try:
@@ -227,67 +283,12 @@ def _changed(work: Work, record: ObjectRecord, wanted: StorageClass) -> ObjectRe
     return replace(record, etag=stat.etag, storage_class=stat.storage_class) if stat.size == record.size else None
 
 
-def verify(work: Work) -> MoveRecord:
-    """Check each object's class, size and ETag, and then delete the version that it was copied from.
-
-    Raises:
-        FingerprintMismatch: an object is not in the target class.
-    """
-    if work.record.transition is Transition.EXPIRE:
-        return work.advance_and_commit(State.VERIFIED)
-    wanted = work.record.details.storage_class
-    kept: list[ObjectRecord] = []
-    for chunk in _chunks(_sealed(work)):
-        checked = _map_parallel(chunk, lambda record: _finished(work, record))
-        _update_records(work, chunk, checked)
-        kept += [record for record in checked if record]
-    wrong = [record for record in kept if RANKS[known_class(record.storage_class)] < RANKS[wanted]]
-    if wrong:
-        raise errors.FingerprintMismatch(
-            "verify",
-            str(work.unit),
-            f"{plural(len(wrong), 'object')} not in {wanted}, including {wrong[0].location}",
-            "The objects are unchanged. Check that the object store supports this class.",
-        )
-    size = sum(record.size for record in kept)
-    return work.verified(row_count=len(kept), bytes_after=size)
-
-
 def _finished(work: Work, record: ObjectRecord) -> ObjectRecord | None:
     try:
         stat = work.stores.files.finish_change(record.key, record.etag)
     except (errors.CommitConflict, errors.NotFound):
         return None
     return replace(record, storage_class=stat.storage_class) if stat.size == record.size else None
-
-
-def commit(work: Work) -> MoveRecord:
-    """Record the unit's class and tier, or its expiry.
-
-    Raises:
-        HeldError: the unit would expire but is under legal hold; nothing was changed.
-    """
-    from tiering.lifecycle.work import require_no_hold  # a slow import, which `survey` must not pay for
-
-    record, details = work.record, work.record.details
-    location = work.stores.files.location(work.dataset.prefix)
-    now_in = details.storage_class
-    with work.commit() as connection:
-        if record.transition is Transition.EXPIRE:
-            require_no_hold(work, connection)
-            was = details.class_before
-            last = UnitRecord(work.unit, Tier.EXPIRED, location, False, 0, 0, storage_class=was)
-            work.stores.ledger.put_unit(connection, last)
-            work.trash(connection, "files", f"{location}#{work.unit}", record.bytes_before)
-            work.audit(connection, "expire", rows=record.row_count, bytes=record.bytes_before, location=location)
-        elif now_in is not StorageClass.STANDARD:
-            unit = UnitRecord(work.unit, tier_of(now_in), location, False, record.row_count, record.bytes_after)
-            work.stores.ledger.put_unit(connection, replace(unit, storage_class=now_in))
-            work.audit(
-                connection, "archive", objects=record.row_count, bytes=record.bytes_after, storage_class=now_in,
-                before=details.class_before,
-            )  # fmt: skip
-        return work.advance(connection, State.COMMITTED)
 
 
 def _sealed(work: Work) -> list[ObjectRecord]:

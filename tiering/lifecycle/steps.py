@@ -17,22 +17,29 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from types import ModuleType
 
 from tiering import errors
-from tiering.lifecycle import archive, columns, expire, files, marks, results
+from tiering.lifecycle import columns, marks, results
+from tiering.lifecycle.archive import LakeObjectArchival
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.checkpoints.trial import require_runnable
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents import hot_to_warm as document_hot_to_warm
-from tiering.lifecycle.documents import merge as document_merge
-from tiering.lifecycle.documents import warm_to_cold as document_warm_to_cold
+from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
+from tiering.lifecycle.documents.merge import DocumentMerge
+from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold
+from tiering.lifecycle.effects import CheckedTransitionEffects, TransitionEffects
+from tiering.lifecycle.expire import UnitExpiry
+from tiering.lifecycle.files import FileTransition
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.rows.give_back import return_quarantined, takes_rows
 from tiering.lifecycle.survey import dataset_named
-from tiering.lifecycle.tables import compress, hot_to_warm, merge, warm_to_cold
+from tiering.lifecycle.tables import hot_to_warm
+from tiering.lifecycle.tables.compress import TableCompression
+from tiering.lifecycle.tables.hot_to_warm import TableHotToWarm
+from tiering.lifecycle.tables.merge import TableMerge
+from tiering.lifecycle.tables.warm_to_cold import TableWarmToCold
 from tiering.lifecycle.work import Work, retrying
 from tiering.model import Form, State, Transition
 from tiering.stores.ledger.move_details import MoveDetails
@@ -41,25 +48,22 @@ from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
 
-EFFECTS: dict[tuple[Form, Transition], ModuleType] = {
-    (Form.TABLE, Transition.HOT_TO_WARM): hot_to_warm,
-    (Form.TABLE, Transition.MERGE): merge,
-    (Form.TABLE, Transition.COMPRESS): compress,
-    (Form.TABLE, Transition.WARM_TO_COLD): warm_to_cold,
-    (Form.TABLE, Transition.ARCHIVE): archive,
-    (Form.TABLE, Transition.EXPIRE): expire,
-    (Form.DOCUMENTS, Transition.HOT_TO_WARM): document_hot_to_warm,
-    (Form.DOCUMENTS, Transition.MERGE): document_merge,
-    (Form.DOCUMENTS, Transition.WARM_TO_COLD): document_warm_to_cold,
-    (Form.DOCUMENTS, Transition.ARCHIVE): archive,
-    (Form.DOCUMENTS, Transition.EXPIRE): expire,
-    (Form.FILES, Transition.ARCHIVE): files,
-    (Form.FILES, Transition.EXPIRE): files,
+EFFECTS: dict[tuple[Form, Transition], TransitionEffects] = {
+    (Form.TABLE, Transition.HOT_TO_WARM): TableHotToWarm(),
+    (Form.TABLE, Transition.MERGE): TableMerge(),
+    (Form.TABLE, Transition.COMPRESS): TableCompression(),
+    (Form.TABLE, Transition.WARM_TO_COLD): TableWarmToCold(),
+    (Form.TABLE, Transition.ARCHIVE): LakeObjectArchival(),
+    (Form.TABLE, Transition.EXPIRE): UnitExpiry(),
+    (Form.DOCUMENTS, Transition.HOT_TO_WARM): DocumentHotToWarm(),
+    (Form.DOCUMENTS, Transition.MERGE): DocumentMerge(),
+    (Form.DOCUMENTS, Transition.WARM_TO_COLD): DocumentWarmToCold(),
+    (Form.DOCUMENTS, Transition.ARCHIVE): LakeObjectArchival(),
+    (Form.DOCUMENTS, Transition.EXPIRE): UnitExpiry(),
+    (Form.FILES, Transition.ARCHIVE): FileTransition(),
+    (Form.FILES, Transition.EXPIRE): FileTransition(),
 }
-"""The module that implements each transition, with one function per step."""
-
-CHECKED = (Transition.HOT_TO_WARM, Transition.MERGE, Transition.WARM_TO_COLD)
-"""The transitions that put rows in a new place. Only these have a `check` step, which validates data quality."""
+"""What implements each transition for each kind of dataset."""
 
 REACHES = {Step.SEAL: State.SEALED, Step.COPY: State.COPIED, Step.VERIFY: State.VERIFIED, Step.COMMIT: State.COMMITTED}
 """The state after each step. A check leaves the move SEALED and sets `is_checked` in its details."""
@@ -161,18 +165,19 @@ def run_step(
         checked(dataset)
         return Work(stores, dataset, record, now, owner, layout)
 
-    before, after = _guard(stores, step), _guard(stores, step)
+    guard_before_effects, guard_after_commits = _restore_guard(stores, step), _restore_guard(stores, step)
     with stores.ledger.leases(move_ids, owner) as leases:
         for move_id in move_ids:
             with _collecting(move_id, leased, failed):
                 work = work_of(_require_runnable(leases[move_id]))
                 needs = _needs(work) if step is Step.COMMIT or work.dataset.form is Form.DOCUMENTS else frozenset()
-                before(needs, step is Step.COMMIT and work.record.state is State.VERIFIED and bool(needs))
+                writes_mark = step is Step.COMMIT and work.record.state is State.VERIFIED and bool(needs)
+                guard_before_effects(needs, writes_mark)
                 done[move_id] = _check(work) if step is Step.CHECK else _advance(work, step)
         for move_id, result in list(done.items()):
             if step is Step.COMMIT and result.record.state is State.COMMITTED:
                 with _collecting(move_id, leased, failed):
-                    after(_needs(work_of(result.record)), True)
+                    guard_after_commits(_needs(work_of(result.record)), True)
                     retire_source(work_of(result.record))
     done = {move_id: result for move_id, result in done.items() if move_id not in leased and move_id not in failed}
     if seconds := {move_id: result.seconds for move_id, result in done.items() if result.seconds is not None}:
@@ -199,7 +204,7 @@ def _collecting(move_id: int, leased: dict[int, errors.LeaseHeld], failed: dict[
         failed[move_id] = exc
 
 
-def _guard(stores: Stores, step: Step) -> Callable[[frozenset[str], bool], None]:
+def _restore_guard(stores: Stores, step: Step) -> Callable[[frozenset[str], bool], None]:
     """Return a function that checks the marks, and optionally advances them, once for all moves with equal needs."""
     return functools.cache(lambda needs, advances: marks.guard_move(stores, step, needs, advances=advances))
 
@@ -228,16 +233,22 @@ def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) ->
     return lease
 
 
+def _effects_of(work: Work) -> TransitionEffects:
+    return EFFECTS[work.dataset.form, work.record.transition]
+
+
 def _check(work: Work) -> StepResult:
     """Run the checkpoint of a sealed move, and quarantine the move if it fails."""
     record = work.record
-    if record.state is not State.SEALED or record.transition not in CHECKED or record.details.is_checked:
+    if record.state is not State.SEALED or record.details.is_checked:
+        return StepResult(record)
+    if not isinstance(effects := _effects_of(work), CheckedTransitionEffects):
         return StepResult(record)
     began = time.perf_counter()
     try:
         if not record.forced_because:
             _require_suite(work)
-        report: CheckpointReport = _retry_conflicts(EFFECTS[work.dataset.form, record.transition].check, work)
+        report = _retry_conflicts(effects.check, work)
     except errors.IncompatibleColumns as exc:
         return StepResult(_quarantine(work, str(exc), record.state))
     seconds = time.perf_counter() - began
@@ -286,15 +297,23 @@ def _advance(work: Work, step: Step) -> StepResult:
         raise errors.PermanentError(
             state.lower(), str(record), f"the move is {record.state}, not {previous}", "Run the steps in order."
         )
-    if step is Step.COPY and record.transition in CHECKED and not record.details.is_checked:
+    effects = _effects_of(work)
+    has_checkpoint = isinstance(effects, CheckedTransitionEffects)
+    if step is Step.COPY and has_checkpoint and not record.details.is_checked:
         raise errors.PermanentError("copy", str(record), "not checked yet", "Run the checkpoint first.")
     if step is Step.SEAL and work.dataset.form is Form.DOCUMENTS:
         _retire_earlier_sources(work)
     began = time.perf_counter()
     try:
-        if step is Step.SEAL and record.transition in CHECKED:
+        if step is Step.SEAL and has_checkpoint:
             _require_suite(work)
-        done: MoveRecord = _retry_conflicts(getattr(EFFECTS[work.dataset.form, record.transition], step), work)
+        by_step = {
+            Step.SEAL: effects.seal,
+            Step.COPY: effects.copy,
+            Step.VERIFY: effects.verify,
+            Step.COMMIT: effects.commit,
+        }
+        done = _retry_conflicts(by_step[step], work)
     except errors.IncompatibleColumns as exc:
         # After its release, the move resumes from the last state in which its rows were untouched.
         resume_at = State.SEALED if record.has_reached(State.SEALED) else State.PLANNED

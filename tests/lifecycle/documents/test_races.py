@@ -14,7 +14,7 @@ from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import places
-from tiering.lifecycle.documents import warm_to_cold as document_export
+from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import sweep
@@ -75,7 +75,7 @@ def test_merge_waits_until_the_previous_source_is_retired(world: DocumentWorld) 
     for step in STEPS[:4]:
         lifecycle.run_moves(world.stores, [first], NOW, "first", [step])
     with world.stores.ledger.lease(first, "first") as leased:
-        document_export.commit(Work(world.stores, world.dataset, leased, NOW, "first"))
+        DocumentWarmToCold().commit(Work(world.stores, world.dataset, leased, NOW, "first"))
     articles[0]["title"] = "newer"
     world.insert(articles[:1])
     assert [r.state for r in world.run(Transition.MERGE)] == [State.COMMITTED]

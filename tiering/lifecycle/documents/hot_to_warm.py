@@ -12,6 +12,7 @@ from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents.trash import record_source, trash_location
 from tiering.lifecycle.documents.validate import Validator
+from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.work import Work, copied_at_check
 from tiering.model import State, Tier
 from tiering.stores.ledger.move_details import MoveDetails
@@ -20,24 +21,66 @@ from tiering.stores.ledger.trash import is_waiting
 from tiering.stores.pipe import map_behind, read_ahead
 
 
-def seal(work: Work) -> MoveRecord:
-    """Record the source. Writes cannot be blocked, so a document changed from now on stays and supersedes its copy."""
-    return work.advance_and_commit(State.SEALED, source=documents.hot_of(work).collection)
+class DocumentHotToWarm(CheckedTransitionEffects):
+    """Moves a range of documents to the warm collection."""
 
+    def seal(self, work: Work) -> MoveRecord:
+        """Record the source. Writes cannot be blocked, so a document changed later stays and supersedes its copy."""
+        return work.advance_and_commit(State.SEALED, source=documents.hot_of(work).collection)
 
-def check(work: Work) -> CheckpointReport:
-    """Copy the unit's documents and validate them on the way. The copy of a unit that fails is removed."""
-    validator = Validator(work)
-    try:
-        _copy(work, validator)
-    except CheckpointFailed:
-        _remove_copy(work)
-    return validator.report
+    def check(self, work: Work) -> CheckpointReport:
+        """Copy the unit's documents and validate them on the way. The copy of a unit that fails is removed."""
+        validator = Validator(work)
+        try:
+            _copy(work, validator)
+        except CheckpointFailed:
+            _remove_copy(work)
+        return validator.report
 
+    def copy(self, work: Work) -> MoveRecord:
+        """Copy the unit's documents, unless the check step already did."""
+        return copied_at_check(work) or _copy(work, None)
 
-def copy(work: Work) -> MoveRecord:
-    """Copy the unit's documents, unless the check step already did."""
-    return copied_at_check(work) or _copy(work, None)
+    def verify(self, work: Work) -> MoveRecord:
+        """Read the whole warm range back and compare it with what was copied.
+
+        If a document has left the range meanwhile (its time changed and another unit's move copied it), copy again.
+
+        Raises:
+            FingerprintMismatch: the copy differs from the source; both are kept.
+        """
+        place = documents.warm_of(work)
+        for attempt in range(documents.RECOPIES_MAX + 1):
+            try:
+                documents.verify_written(work, place.read_parallel(work.unit))
+                break
+            except errors.FingerprintMismatch:
+                is_fewer = place.count(work.unit) < documents.copied_fingerprint(work).row_count
+                if not is_fewer or attempt == documents.RECOPIES_MAX:
+                    raise
+                work = work.at(work.advance_and_commit(State.SEALED))
+                work = work.at(self.copy(work))
+        return work.verified()
+
+    def commit(self, work: Work) -> MoveRecord:
+        """Make the warm copy authoritative. The hot documents are removed afterwards, by `retire_source`.
+
+        They are kept in the trash only if the warm tier is another database, which can be lost or restored on its own.
+        """
+        place = documents.warm_of(work)
+        work = documents.recopy_if_outdated(
+            work, documents.hot_of(work), lambda work: place.ids(work.unit), (self.copy, self.verify)
+        )
+        record = work.record
+        with work.commit() as connection:
+            documents.trash_superseded(work, connection)
+            unit = UnitRecord(work.unit, Tier.WARM, place.collection, False, record.row_count, record.bytes_after)
+            work.stores.ledger.put_unit(connection, unit)
+            work.audit(connection, "hot-to-warm", rows=record.row_count, location=place.collection)
+            is_apart = work.stores.hot_documents.url.get_secret_value() != place.documents.url.get_secret_value()
+            sources = record_source(work, connection, "hot", record.bytes_before) if is_apart else {}
+            details = MoveDetails(has_unretired_source=True, trash_collections=sources)
+            return work.advance(connection, State.COMMITTED, details=details)
 
 
 def _copy(work: Work, validator: Validator | None) -> MoveRecord:
@@ -74,44 +117,3 @@ def _remove_copy(work: Work) -> None:
     target, unit = documents.warm_of(work), work.unit
     with documents.fenced(work):
         target.documents.remove_range(target.collection, target.time_field, unit.begin, unit.end)
-
-
-def verify(work: Work) -> MoveRecord:
-    """Read the whole warm range back and compare it with what was copied.
-
-    If a document has left the range meanwhile (its time changed and another unit's move copied it), copy again.
-
-    Raises:
-        FingerprintMismatch: the copy differs from the source; both are kept.
-    """
-    place = documents.warm_of(work)
-    for attempt in range(documents.RECOPIES_MAX + 1):
-        try:
-            documents.verify_written(work, place.read_parallel(work.unit))
-            break
-        except errors.FingerprintMismatch:
-            is_fewer = place.count(work.unit) < documents.copied_fingerprint(work).row_count
-            if not is_fewer or attempt == documents.RECOPIES_MAX:
-                raise
-            work = work.at(work.advance_and_commit(State.SEALED))
-            work = work.at(copy(work))
-    return work.verified()
-
-
-def commit(work: Work) -> MoveRecord:
-    """Make the warm copy authoritative. The hot documents are removed afterwards, by `retire_source`.
-
-    They are kept in the trash only if the warm tier is another database, which can be lost or restored on its own.
-    """
-    place = documents.warm_of(work)
-    work = documents.recopy_if_outdated(work, documents.hot_of(work), lambda work: place.ids(work.unit), (copy, verify))
-    record = work.record
-    with work.commit() as connection:
-        documents.trash_superseded(work, connection)
-        unit = UnitRecord(work.unit, Tier.WARM, place.collection, False, record.row_count, record.bytes_after)
-        work.stores.ledger.put_unit(connection, unit)
-        work.audit(connection, "hot-to-warm", rows=record.row_count, location=place.collection)
-        is_apart = work.stores.hot_documents.url.get_secret_value() != place.documents.url.get_secret_value()
-        sources = record_source(work, connection, "hot", record.bytes_before) if is_apart else {}
-        details = MoveDetails(has_unretired_source=True, trash_collections=sources)
-        return work.advance(connection, State.COMMITTED, details=details)

@@ -9,9 +9,10 @@ from tiering.lifecycle import lake_file, readable
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import places, rehydrate, warm_to_cold
-from tiering.lifecycle.documents.hot_to_warm import seal as seal
+from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
 from tiering.lifecycle.documents.trash import record_source
 from tiering.lifecycle.documents.validate import Validator
+from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.work import Work
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch, hash_batches, ids
@@ -20,67 +21,73 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 
 
-def check(work: Work) -> CheckpointReport:
-    """Validate the late documents in a pass of their own, because a merge overwrites documents that readers use."""
-    validator, sources = Validator(work), [documents.hot_of(work)]
-    unit = work.stores.ledger.unit(work.dataset.name, work.unit.begin)
-    if unit is not None and unit.tier is Tier.COLD:
-        sources.append(documents.warm_of(work))
-    for place in sources:
-        for _ in validator.passing(place.read(work.unit)):
-            pass
-    return validator.report
+class DocumentMerge(CheckedTransitionEffects):
+    """Builds a unit's next generation from its copy and its late documents."""
 
+    def seal(self, work: Work) -> MoveRecord:
+        """Record the source: the late documents are in the hot collection."""
+        return DocumentHotToWarm().seal(work)
 
-def copy(work: Work) -> MoveRecord:
-    """Write the late documents over those of a warm or expired unit, or write the next file of a cold unit."""
-    old = work.home()
-    if old.tier is Tier.COLD:
-        readable.require_readable(work.stores, old, work.now)
-        return warm_to_cold.write_file(work, _merged(work, old))
-    source, target = documents.hot_of(work), documents.warm_of(work)
-    work = work.at(work.advance_and_commit(State.SEALED, target=target.collection))
-    for batch in source.read(work.unit):
-        _verify_batch(work, target, documents.put(work, target, batch))
-    return work.advance_and_commit(State.COPIED)
+    def check(self, work: Work) -> CheckpointReport:
+        """Validate the late documents in a pass of their own, because a merge overwrites documents that readers use."""
+        validator, sources = Validator(work), [documents.hot_of(work)]
+        unit = work.stores.ledger.unit(work.dataset.name, work.unit.begin)
+        if unit is not None and unit.tier is Tier.COLD:
+            sources.append(documents.warm_of(work))
+        for place in sources:
+            for _ in validator.passing(place.read(work.unit)):
+                pass
+        return validator.report
 
-
-def verify(work: Work) -> MoveRecord:
-    """Read the whole merged unit back."""
-    if work.home().tier is Tier.COLD:
-        return warm_to_cold.verify(work)
-    tally = documents.Tally()
-    for _ in tally.passing(documents.warm_of(work).read(work.unit)):
-        pass
-    return work.verified(
-        row_count=tally.fingerprint.row_count,
-        bytes_after=tally.size_bytes,
-        details=MoveDetails(copied_fingerprint=fingerprint_to_json(tally.fingerprint)),
-    )
-
-
-def commit(work: Work) -> MoveRecord:
-    """Make the merged unit authoritative."""
-    old, record = work.home(), work.record
-    hot, warm = documents.hot_of(work), documents.warm_of(work)
-    sides = {"hot": hot, "warm": warm} if old.tier is Tier.COLD else {"hot": hot}
-    sizes = {side: one.documents.size_bytes(one.collection, one.count(work.unit)) for side, one in sides.items()}
-    with work.commit() as connection:
-        has_replaced = documents.trash_superseded(work, connection)
-        sources: dict[str, str] = {}
-        for side in filter(sizes.get, sizes):
-            sources |= record_source(work, connection, side, sizes[side])
+    def copy(self, work: Work) -> MoveRecord:
+        """Write the late documents over those of a warm or expired unit, or write the next file of a cold unit."""
+        old = work.home()
         if old.tier is Tier.COLD:
-            rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
-            clear_superseded(connection, work.unit)
-            record = lake_file.publish(work, connection, replaces=old)
-        else:
-            unit = UnitRecord(work.unit, Tier.WARM, warm.collection, False, record.row_count, record.bytes_after)
-            work.stores.ledger.put_unit(connection, unit)
-            record = work.advance(connection, State.COMMITTED)
-        work.audit(connection, "merge", rows=record.row_count, tier=str(old.tier))
-        details = MoveDetails(has_unretired_source=True, has_replaced_documents=has_replaced, trash_collections=sources)
-        return work.at(record).advance(connection, State.COMMITTED, details=details | superseding(old))
+            readable.require_readable(work.stores, old, work.now)
+            return warm_to_cold.write_file(work, _merged(work, old))
+        source, target = documents.hot_of(work), documents.warm_of(work)
+        work = work.at(work.advance_and_commit(State.SEALED, target=target.collection))
+        for batch in source.read(work.unit):
+            _verify_batch(work, target, documents.put(work, target, batch))
+        return work.advance_and_commit(State.COPIED)
+
+    def verify(self, work: Work) -> MoveRecord:
+        """Read the whole merged unit back."""
+        if work.home().tier is Tier.COLD:
+            return warm_to_cold.DocumentWarmToCold().verify(work)
+        tally = documents.Tally()
+        for _ in tally.passing(documents.warm_of(work).read(work.unit)):
+            pass
+        return work.verified(
+            row_count=tally.fingerprint.row_count,
+            bytes_after=tally.size_bytes,
+            details=MoveDetails(copied_fingerprint=fingerprint_to_json(tally.fingerprint)),
+        )
+
+    def commit(self, work: Work) -> MoveRecord:
+        """Make the merged unit authoritative."""
+        old, record = work.home(), work.record
+        hot, warm = documents.hot_of(work), documents.warm_of(work)
+        sides = {"hot": hot, "warm": warm} if old.tier is Tier.COLD else {"hot": hot}
+        sizes = {side: one.documents.size_bytes(one.collection, one.count(work.unit)) for side, one in sides.items()}
+        with work.commit() as connection:
+            has_replaced = documents.trash_superseded(work, connection)
+            sources: dict[str, str] = {}
+            for side in filter(sizes.get, sizes):
+                sources |= record_source(work, connection, side, sizes[side])
+            if old.tier is Tier.COLD:
+                rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
+                clear_superseded(connection, work.unit)
+                record = lake_file.publish(work, connection, replaces=old)
+            else:
+                unit = UnitRecord(work.unit, Tier.WARM, warm.collection, False, record.row_count, record.bytes_after)
+                work.stores.ledger.put_unit(connection, unit)
+                record = work.advance(connection, State.COMMITTED)
+            work.audit(connection, "merge", rows=record.row_count, tier=str(old.tier))
+            details = MoveDetails(
+                has_unretired_source=True, has_replaced_documents=has_replaced, trash_collections=sources
+            )
+            return work.at(record).advance(connection, State.COMMITTED, details=details | superseding(old))
 
 
 def _merged(work: Work, old: UnitRecord) -> Iterator[RawBatch]:

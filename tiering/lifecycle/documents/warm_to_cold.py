@@ -14,6 +14,7 @@ from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import record_source
 from tiering.lifecycle.documents.validate import Validator
+from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.work import Work, copied_at_check
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch
@@ -24,22 +25,38 @@ from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.pipe import read_ahead
 
 
-def seal(work: Work) -> MoveRecord:
-    """Record the source. Writes cannot be blocked, so a document changed from now on stays and supersedes its copy."""
-    return work.seal_unit(work.home(Tier.WARM))
+class DocumentWarmToCold(CheckedTransitionEffects):
+    """Exports a range of warm documents to the lake."""
 
+    def seal(self, work: Work) -> MoveRecord:
+        """Record the source. Writes cannot be blocked, so a document changed later stays and supersedes its copy."""
+        return work.seal_unit(work.home(Tier.WARM))
 
-def check(work: Work) -> CheckpointReport:
-    """Write the unit's documents to a Parquet object and validate them on the way. Nothing is uploaded if they fail."""
-    validator = Validator(work)
-    with suppress(CheckpointFailed):
-        _copy(work, validator)
-    return validator.report
+    def check(self, work: Work) -> CheckpointReport:
+        """Write the documents to a Parquet object and validate them on the way. Nothing is uploaded if they fail."""
+        validator = Validator(work)
+        with suppress(CheckpointFailed):
+            _copy(work, validator)
+        return validator.report
 
+    def copy(self, work: Work) -> MoveRecord:
+        """Write the unit's documents to a Parquet object, unless the check step already did."""
+        return copied_at_check(work) or _copy(work, None)
 
-def copy(work: Work) -> MoveRecord:
-    """Write the unit's documents to a Parquet object, unless the check step already did."""
-    return copied_at_check(work) or _copy(work, None)
+    def verify(self, work: Work) -> MoveRecord:
+        """Read the whole object back and compare it with what was copied."""
+        documents.verify_file(work)
+        return work.verified(details=MoveDetails(fingerprint=work.record.details.copied_fingerprint))
+
+    def commit(self, work: Work) -> MoveRecord:
+        """Publish the object. The warm documents are moved to the trash afterwards, by `retire_source`."""
+        work = documents.recopy_if_outdated(work, documents.warm_of(work), documents.file_ids, (self.copy, self.verify))
+        with work.commit() as connection:
+            record = lake_file.publish(work, connection, replaces=None)
+            work.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
+            sources = record_source(work, connection, "warm", record.bytes_before)
+            details = MoveDetails(has_unretired_source=True, trash_collections=sources)
+            return work.at(record).advance(connection, State.COMMITTED, details=details)
 
 
 def _copy(work: Work, validator: Validator | None) -> MoveRecord:
@@ -71,20 +88,3 @@ def write_file(work: Work, batches: Iterable[RawBatch], validator: Validator | N
         return tally.details(state) | MoveDetails(untyped_counts=dict(untyped))
 
     return lake_file.write_batches(work, rows(), document_columns(work.dataset), details, state)
-
-
-def verify(work: Work) -> MoveRecord:
-    """Read the whole object back and compare it with what was copied."""
-    documents.verify_file(work)
-    return work.verified(details=MoveDetails(fingerprint=work.record.details.copied_fingerprint))
-
-
-def commit(work: Work) -> MoveRecord:
-    """Publish the object. The warm documents are moved to the trash afterwards, by `retire_source`."""
-    work = documents.recopy_if_outdated(work, documents.warm_of(work), documents.file_ids, (copy, verify))
-    with work.commit() as connection:
-        record = lake_file.publish(work, connection, replaces=None)
-        work.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
-        sources = record_source(work, connection, "warm", record.bytes_before)
-        details = MoveDetails(has_unretired_source=True, trash_collections=sources)
-        return work.at(record).advance(connection, State.COMMITTED, details=details)

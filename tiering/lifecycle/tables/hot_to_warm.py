@@ -11,6 +11,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
+from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.install import create_units
 from tiering.lifecycle.rows.seal import seal_rows
 from tiering.lifecycle.tables import detach
@@ -24,29 +25,79 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
 from tiering.stores.postgres.locks import lock_exclusively
 
 
-def seal(work: Work) -> MoveRecord:
-    """Move the unit's partition from the hot parent to the sealed one, in one short transaction.
+class TableHotToWarm(CheckedTransitionEffects):
+    """Moves a partition or an ordinary table's rows to the warm table."""
 
-    Waits for writes in progress. Rows that arrive afterwards go to the late partition.
-    """
-    work.columns()  # raises on an incompatible type change before anything has moved
-    if work.moves_by_rows():
-        return seal_rows(work)
-    if work.dataset.table:
-        return detach.seal(work)
-    _add_bounds_constraint(work)
-    sealed = _fence(work)
-    if sealed is None:
-        # Rows that arrived before their partition existed can be planned before it is created.
-        create_units(work.stores, work.dataset, [(work.unit.begin, work.unit.end)])
+    def seal(self, work: Work) -> MoveRecord:
+        """Move the unit's partition from the hot parent to the sealed one, in one short transaction.
+
+        Waits for writes in progress. Rows that arrive afterwards go to the late partition.
+        """
+        work.columns()  # raises on an incompatible type change before anything has moved
+        if work.moves_by_rows():
+            return seal_rows(work)
+        if work.dataset.table:
+            return detach.seal(work)
+        _add_bounds_constraint(work)
         sealed = _fence(work)
-    if sealed is None:
-        raise errors.NotFound(
-            "seal", str(work.unit), "no such hot partition", "It may have been detached by hand: `tiering fsck`."
+        if sealed is None:
+            # Rows that arrived before their partition existed can be planned before it is created.
+            create_units(work.stores, work.dataset, [(work.unit.begin, work.unit.end)])
+            sealed = _fence(work)
+        if sealed is None:
+            raise errors.NotFound(
+                "seal", str(work.unit), "no such hot partition", "It may have been detached by hand: `tiering fsck`."
+            )
+        with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            late_guard.note_unused(connection, sealed.name, work.unit, work.dataset)
+        return work.advance_and_commit(State.SEALED, source=sealed.name, bytes_before=sealed.size_bytes)
+
+    def check(self, work: Work) -> CheckpointReport:
+        """Validate the sealed rows with one scan in the hot database."""
+        source, dataset, columns, before = work.record.source, work.dataset, work.columns(), work.row_count_before()
+        with work.stores.hot.transaction("check", str(work.unit), read_only=True) as connection:
+            is_unique = tables.unique_key_covers(connection, source, dataset.key)
+            relation, is_late = identifier(source), work.record.transition is Transition.MERGE
+            return run_checkpoint(
+                connection, relation, dataset, work.unit, columns, before, is_unique, "sealed", is_late=is_late
+            )
+
+    def copy(self, work: Work) -> MoveRecord:
+        """Stream the rows into a stage table of the warm database. With one database there is nothing to copy."""
+        if work.stores.is_one_database:
+            return work.advance_and_commit(State.COPIED, target=tables.warm_partition(work.unit))
+        stage = tables.stage_table(work.unit, "rows")
+        rows = copy_to_stage(work, work.record.source, stage)
+        return work.advance_and_commit(State.COPIED, target=stage, row_count=rows)
+
+    def verify(self, work: Work) -> MoveRecord:
+        """Compare the fingerprints that the two databases compute. With one database, the copy is the source."""
+        if work.stores.is_one_database:
+            return work.advance_and_commit(State.VERIFIED)
+        columns, subject = work.columns(), str(work.unit)
+        source, target = both(
+            lambda: fingerprint_of(work.stores.hot, identifier(work.record.source), work.dataset, columns, subject),
+            lambda: fingerprint_of(work.stores.warm, identifier(work.record.target), work.dataset, columns, subject),
         )
-    with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        late_guard.note_unused(connection, sealed.name, work.unit, work.dataset)
-    return work.advance_and_commit(State.SEALED, source=sealed.name, bytes_before=sealed.size_bytes)
+        verify_copy(subject, source, target, work.record.bytes_before)
+        return work.verified(row_count=source.row_count)
+
+    def commit(self, work: Work) -> MoveRecord:
+        """Make the warm copy authoritative."""
+        with work.commit() as connection:
+            table = work.record.target
+            if work.stores.is_one_database:
+                table = work.record.source
+                tables.detach(connection, tables.sealed_parent(work.dataset.name), table)
+            location = work.stores.warm_tables.put(connection, work.dataset, work.unit, table)
+            size = tables.size_bytes(connection, location)
+            rows = work.record.row_count
+            work.stores.ledger.put_unit(connection, UnitRecord(work.unit, Tier.WARM, location, False, rows, size))
+            work.audit(connection, "hot-to-warm", rows=rows, location=location)
+            if not work.stores.is_one_database:
+                trash = tables.trash_table(work.unit, work.record.move_id, "hot")
+                work.trash(connection, "hot", trash, work.record.bytes_before)
+            return work.advance(connection, State.COMMITTED, target=location, bytes_after=size)
 
 
 def _add_bounds_constraint(work: Work) -> None:
@@ -74,26 +125,6 @@ def _fence(work: Work) -> tables.Partition | None:
         return partition or tables.find(connection, work.dataset, sealed, work.unit)
 
 
-def check(work: Work) -> CheckpointReport:
-    """Validate the sealed rows with one scan in the hot database."""
-    source, dataset, columns, before = work.record.source, work.dataset, work.columns(), work.row_count_before()
-    with work.stores.hot.transaction("check", str(work.unit), read_only=True) as connection:
-        is_unique = tables.unique_key_covers(connection, source, dataset.key)
-        relation, is_late = identifier(source), work.record.transition is Transition.MERGE
-        return run_checkpoint(
-            connection, relation, dataset, work.unit, columns, before, is_unique, "sealed", is_late=is_late
-        )
-
-
-def copy(work: Work) -> MoveRecord:
-    """Stream the rows into a stage table of the warm database. With one database there is nothing to copy."""
-    if work.stores.is_one_database:
-        return work.advance_and_commit(State.COPIED, target=tables.warm_partition(work.unit))
-    stage = tables.stage_table(work.unit, "rows")
-    rows = copy_to_stage(work, work.record.source, stage)
-    return work.advance_and_commit(State.COPIED, target=stage, row_count=rows)
-
-
 def create_stage(work: Work, stage: str) -> None:
     """Create an empty stage table in the warm database, replacing that of an earlier attempt."""
     with work.stores.warm.transaction("stage", str(work.unit)) as connection:
@@ -113,37 +144,6 @@ def copy_to_stage(work: Work, source: str, stage: str) -> int:
     ):
         rows, _ = pgcopy.stream_table(reading, identifier(source), writing, identifier(stage), columns)
     return rows
-
-
-def verify(work: Work) -> MoveRecord:
-    """Compare the fingerprints that the two databases compute. With one database, the copy is the source."""
-    if work.stores.is_one_database:
-        return work.advance_and_commit(State.VERIFIED)
-    columns, subject = work.columns(), str(work.unit)
-    source, target = both(
-        lambda: fingerprint_of(work.stores.hot, identifier(work.record.source), work.dataset, columns, subject),
-        lambda: fingerprint_of(work.stores.warm, identifier(work.record.target), work.dataset, columns, subject),
-    )
-    verify_copy(subject, source, target, work.record.bytes_before)
-    return work.verified(row_count=source.row_count)
-
-
-def commit(work: Work) -> MoveRecord:
-    """Make the warm copy authoritative."""
-    with work.commit() as connection:
-        table = work.record.target
-        if work.stores.is_one_database:
-            table = work.record.source
-            tables.detach(connection, tables.sealed_parent(work.dataset.name), table)
-        location = work.stores.warm_tables.put(connection, work.dataset, work.unit, table)
-        size = tables.size_bytes(connection, location)
-        rows = work.record.row_count
-        work.stores.ledger.put_unit(connection, UnitRecord(work.unit, Tier.WARM, location, False, rows, size))
-        work.audit(connection, "hot-to-warm", rows=rows, location=location)
-        if not work.stores.is_one_database:
-            trash = tables.trash_table(work.unit, work.record.move_id, "hot")
-            work.trash(connection, "hot", trash, work.record.bytes_before)
-        return work.advance(connection, State.COMMITTED, target=location, bytes_after=size)
 
 
 def retire_source(work: Work) -> None:

@@ -11,10 +11,11 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle import lake_file, readable
+from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.columns import recorded_fingerprint
+from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.rows.seal import seal_rows
 from tiering.lifecycle.tables import detach, hot_to_warm
-from tiering.lifecycle.tables.hot_to_warm import check as check
 from tiering.lifecycle.work import Work, fingerprint_of, require_equal, verify_copy
 from tiering.model import Column, Fingerprint, State, Tier
 from tiering.stores.arrow.types import columns_in
@@ -36,41 +37,84 @@ from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.warm.rehydrate import forget_copy
 
 
-def seal(work: Work) -> MoveRecord:
-    """Move the current late rows into a sealed table. Rows that arrive afterwards wait for the next merge."""
-    work.columns()  # raises on an incompatible type change before anything has moved
-    if work.moves_by_rows():
-        return seal_rows(work)
-    if work.dataset.table:
-        return detach.seal(work)
-    table = tables.hot_partition(work.unit)
-    parent, sealed = tables.hot_parent(work.dataset), tables.sealed_parent(work.dataset.name)
-    with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if not tables.exists(connection, table):
-            tables.create_like(connection, table, parent, work.unit, work.dataset)
-            lock_exclusively(connection, sealed)
-            adopt_rows(connection, table, work.unit, work.dataset)
-            tables.fence(connection, table)
-            tables.attach(connection, sealed, table, work.unit, work.dataset)
-        size = tables.size_bytes(connection, table)
-    return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
+class TableMerge(CheckedTransitionEffects):
+    """Builds a unit's next generation from its copy and its late rows."""
 
+    def seal(self, work: Work) -> MoveRecord:
+        """Move the current late rows into a sealed table. Rows that arrive afterwards wait for the next merge."""
+        work.columns()  # raises on an incompatible type change before anything has moved
+        if work.moves_by_rows():
+            return seal_rows(work)
+        if work.dataset.table:
+            return detach.seal(work)
+        table = tables.hot_partition(work.unit)
+        parent, sealed = tables.hot_parent(work.dataset), tables.sealed_parent(work.dataset.name)
+        with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            if not tables.exists(connection, table):
+                tables.create_like(connection, table, parent, work.unit, work.dataset)
+                lock_exclusively(connection, sealed)
+                adopt_rows(connection, table, work.unit, work.dataset)
+                tables.fence(connection, table)
+                tables.attach(connection, sealed, table, work.unit, work.dataset)
+            size = tables.size_bytes(connection, table)
+        return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
 
-def copy(work: Work) -> MoveRecord:
-    """Build the merged unit in a stage table. For a cold unit, also write and upload the new lake file."""
-    old = work.home()
-    columns, stored = work.columns(), work.stored_columns()
-    late = _late_in_warm(work)
-    stage = stage_unit(work, old)
-    with work.stores.warm.transaction("merge", str(work.unit)) as connection:
-        _overlay(connection, stage, late, work, columns)
-        execute_format(connection, "ANALYZE {}", stage)
-        rows = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))
-    details = MoveDetails(stage_table=stage, late_table=late)
-    work = work.at(work.advance_and_commit(State.SEALED, row_count=rows, details=details))
-    if old.tier is Tier.COLD:
-        return lake_file.write_object(work, identifier(stage), stored)
-    return work.advance_and_commit(State.COPIED, target=stage)
+    def check(self, work: Work) -> CheckpointReport:
+        """Validate the sealed late rows, like any others that leave the hot tier."""
+        return hot_to_warm.TableHotToWarm().check(work)
+
+    def copy(self, work: Work) -> MoveRecord:
+        """Build the merged unit in a stage table. For a cold unit, also write and upload the new lake file."""
+        old = work.home()
+        columns, stored = work.columns(), work.stored_columns()
+        late = _late_in_warm(work)
+        stage = stage_unit(work, old)
+        with work.stores.warm.transaction("merge", str(work.unit)) as connection:
+            _overlay(connection, stage, late, work, columns)
+            execute_format(connection, "ANALYZE {}", stage)
+            rows = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))
+        details = MoveDetails(stage_table=stage, late_table=late)
+        work = work.at(work.advance_and_commit(State.SEALED, row_count=rows, details=details))
+        if old.tier is Tier.COLD:
+            return lake_file.write_object(work, identifier(stage), stored)
+        return work.advance_and_commit(State.COPIED, target=stage)
+
+    def verify(self, work: Work) -> MoveRecord:
+        """Verify that the merged unit consists of exactly the late rows and the old rows that they do not replace."""
+        old, subject = work.home(), str(work.unit)
+        columns, stored = work.columns(), work.stored_columns()
+        stage, late = work.record.details.stage_table, work.record.details.late_table
+        source = fingerprint_of(work.stores.hot, identifier(work.record.source), work.dataset, columns, subject)
+        details, before = MoveDetails(), None
+        if old.tier is Tier.COLD:  # the old file was verified when it was loaded
+            details = MoveDetails(
+                fingerprint=fingerprint_to_json(lake_file.verify_object(work, identifier(stage), stored))
+            )
+        elif old.tier is Tier.WARM:
+            with work.stores.warm.transaction("verify", subject) as connection:
+                relation = work.stores.warm_tables.relation(connection, work.dataset, old, stored)
+            before = fingerprint_by_keys(work, relation, late, stored, is_late=False)
+        replaced = fingerprint_by_keys(work, identifier(stage), late, columns, is_late=True)
+        verify_copy(f"{subject} (late rows)", source, replaced, work.record.bytes_before)
+        if before is not None:
+            kept = fingerprint_by_keys(work, identifier(stage), late, stored, is_late=False)
+            require_equal(f"{subject} (older rows)", before, kept)
+        return work.verified(details=details)
+
+    def commit(self, work: Work) -> MoveRecord:
+        """Replace the old copy with the merged one and retire the late rows."""
+        old, stage = work.home(), work.record.details.stage_table
+        trash = tables.trash_table(work.unit, work.record.move_id, "hot")
+        with work.commit() as connection:
+            # Lock the sealed table before the warm one, as readers of the live view do; the other order could deadlock.
+            if work.stores.is_one_database:
+                hot_to_warm.retire_hot(connection, work.dataset.name, work.record.source, trash)
+            else:
+                _retire_table(work, connection, work.record.details.late_table, "late")
+            work.trash(connection, "hot", trash, work.record.bytes_before)
+            record = swap(work, connection, old, stage)
+            work.audit(connection, "merge", rows=work.record.row_count, tier=str(old.tier))
+            return work.at(record).advance(connection, State.COMMITTED, details=superseding(old))
 
 
 def stage_unit(work: Work, old: UnitRecord) -> str:
@@ -84,43 +128,6 @@ def stage_unit(work: Work, old: UnitRecord) -> str:
         with work.stores.warm.transaction("stage", str(work.unit)) as connection:
             _insert(connection, stage, work.stores.warm_tables.relation(connection, work.dataset, old, stored), stored)
     return stage
-
-
-def verify(work: Work) -> MoveRecord:
-    """Verify that the merged unit consists of exactly the late rows and the old rows that they do not replace."""
-    old, subject = work.home(), str(work.unit)
-    columns, stored = work.columns(), work.stored_columns()
-    stage, late = work.record.details.stage_table, work.record.details.late_table
-    source = fingerprint_of(work.stores.hot, identifier(work.record.source), work.dataset, columns, subject)
-    details, before = MoveDetails(), None
-    if old.tier is Tier.COLD:  # the old file was verified when it was loaded
-        details = MoveDetails(fingerprint=fingerprint_to_json(lake_file.verify_object(work, identifier(stage), stored)))
-    elif old.tier is Tier.WARM:
-        with work.stores.warm.transaction("verify", subject) as connection:
-            relation = work.stores.warm_tables.relation(connection, work.dataset, old, stored)
-        before = fingerprint_by_keys(work, relation, late, stored, is_late=False)
-    replaced = fingerprint_by_keys(work, identifier(stage), late, columns, is_late=True)
-    verify_copy(f"{subject} (late rows)", source, replaced, work.record.bytes_before)
-    if before is not None:
-        kept = fingerprint_by_keys(work, identifier(stage), late, stored, is_late=False)
-        require_equal(f"{subject} (older rows)", before, kept)
-    return work.verified(details=details)
-
-
-def commit(work: Work) -> MoveRecord:
-    """Replace the old copy with the merged one and retire the late rows."""
-    old, stage = work.home(), work.record.details.stage_table
-    trash = tables.trash_table(work.unit, work.record.move_id, "hot")
-    with work.commit() as connection:
-        # Lock the sealed table before the warm one, as readers of the live view do; the other order could deadlock.
-        if work.stores.is_one_database:
-            hot_to_warm.retire_hot(connection, work.dataset.name, work.record.source, trash)
-        else:
-            _retire_table(work, connection, work.record.details.late_table, "late")
-        work.trash(connection, "hot", trash, work.record.bytes_before)
-        record = swap(work, connection, old, stage)
-        work.audit(connection, "merge", rows=work.record.row_count, tier=str(old.tier))
-        return work.at(record).advance(connection, State.COMMITTED, details=superseding(old))
 
 
 def swap(work: Work, connection: Connection, old: UnitRecord, stage: str) -> MoveRecord:

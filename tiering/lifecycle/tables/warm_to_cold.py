@@ -10,6 +10,7 @@ import pyarrow as pa
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
+from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.lake_file import publish, verify_object, warm_relation, write_object
 from tiering.lifecycle.work import Work, copied_at_check
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
@@ -43,60 +44,59 @@ class Precheck:
         return report if report and report.passed else None
 
 
-def seal(work: Work) -> MoveRecord:
-    """Record the source. A warm partition has rejected writes since it was created."""
-    return work.seal_unit(work.home(Tier.WARM))
+class TableWarmToCold(CheckedTransitionEffects):
+    """Exports a warm unit to the lake."""
 
+    def seal(self, work: Work) -> MoveRecord:
+        """Record the source. A warm partition has rejected writes since it was created."""
+        return work.seal_unit(work.home(Tier.WARM))
 
-def check(work: Work) -> CheckpointReport:
-    """Validate the rows, during the export if possible. The object of a unit that fails is not uploaded."""
-    warm, dataset, unit, columns = work.stores.warm, work.dataset, work.unit, work.stored_columns()
-    relation = warm_relation(work, columns)
-    # A compressed copy was verified against a partition of the warm table, whose key the server enforced.
-    keyed = tables.warm_parent(dataset.name) if work.home(Tier.WARM).is_compressed else work.record.source
-    with warm.transaction("find key of", str(unit), read_only=True) as connection:
-        is_unique = tables.unique_key_covers(connection, keyed, dataset.key)
+    def check(self, work: Work) -> CheckpointReport:
+        """Validate the rows, during the export if possible. The object of a unit that fails is not uploaded."""
+        warm, dataset, unit, columns = work.stores.warm, work.dataset, work.unit, work.stored_columns()
+        relation = warm_relation(work, columns)
+        # A compressed copy was verified against a partition of the warm table, whose key the server enforced.
+        keyed = tables.warm_parent(dataset.name) if work.home(Tier.WARM).is_compressed else work.record.source
+        with warm.transaction("find key of", str(unit), read_only=True) as connection:
+            is_unique = tables.unique_key_covers(connection, keyed, dataset.key)
 
-    def scan() -> CheckpointReport:
-        with warm.transaction("check", str(unit), read_only=True) as connection:
-            return run_checkpoint(connection, relation, dataset, unit, columns, None, is_unique, "sealed")
+        def scan() -> CheckpointReport:
+            with warm.transaction("check", str(unit), read_only=True) as connection:
+                return run_checkpoint(connection, relation, dataset, unit, columns, None, is_unique, "sealed")
 
-    if work.record.forced_because or not is_unique:
-        return scan()
-    precheck = Precheck(dataset, unit, columns)
-    reports: list[CheckpointReport] = []
+        if work.record.forced_because or not is_unique:
+            return scan()
+        precheck = Precheck(dataset, unit, columns)
+        reports: list[CheckpointReport] = []
 
-    def validated(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        yield from precheck.passing(batches)
-        reports.append(precheck.report() or scan())
-        if not reports[0].passed:
-            raise CheckpointFailed
+        def validated(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+            yield from precheck.passing(batches)
+            reports.append(precheck.report() or scan())
+            if not reports[0].passed:
+                raise CheckpointFailed
 
-    with suppress(CheckpointFailed):
-        write_object(work, relation, columns, validated, State.SEALED)
-    return reports[0]
+        with suppress(CheckpointFailed):
+            write_object(work, relation, columns, validated, State.SEALED)
+        return reports[0]
 
+    def copy(self, work: Work) -> MoveRecord:
+        """Stream the unit into a Parquet object, unless the check step already did."""
+        if copied := copied_at_check(work):
+            return copied
+        columns = work.stored_columns()
+        return write_object(work, warm_relation(work, columns), columns)
 
-def copy(work: Work) -> MoveRecord:
-    """Stream the unit into a Parquet object, unless the check step already did."""
-    if copied := copied_at_check(work):
-        return copied
-    columns = work.stored_columns()
-    return write_object(work, warm_relation(work, columns), columns)
+    def verify(self, work: Work) -> MoveRecord:
+        """Read the whole object back and compare it with the source."""
+        columns = work.stored_columns()
+        fingerprint = verify_object(work, warm_relation(work, columns), columns)
+        return work.verified(details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint)))
 
-
-def verify(work: Work) -> MoveRecord:
-    """Read the whole object back and compare it with the source."""
-    columns = work.stored_columns()
-    fingerprint = verify_object(work, warm_relation(work, columns), columns)
-    return work.verified(details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint)))
-
-
-def commit(work: Work) -> MoveRecord:
-    """Publish the object and retire the warm partition in one transaction."""
-    unit = work.home(Tier.WARM)
-    with work.commit() as connection:
-        record = publish(work, connection, replaces=None)
-        work.trash_partition(connection, unit, "warm")
-        work.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
-    return record
+    def commit(self, work: Work) -> MoveRecord:
+        """Publish the object and retire the warm partition in one transaction."""
+        unit = work.home(Tier.WARM)
+        with work.commit() as connection:
+            record = publish(work, connection, replaces=None)
+            work.trash_partition(connection, unit, "warm")
+            work.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
+        return record

@@ -1,0 +1,38 @@
+"""What a transition must implement. steps.py calls these methods, one step at a time, under the move's lease."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
+
+if TYPE_CHECKING:  # slow imports, which a survey of files must not pay for
+    from tiering.lifecycle.checkpoints import CheckpointReport
+    from tiering.lifecycle.work import Work
+    from tiering.stores.ledger.records import MoveRecord
+
+
+class TransitionEffects(Protocol):
+    """The effects of one transition on one kind of dataset.
+
+    Each method advances the move to its step's state through `work`, and returns the new record. It may be killed at
+    any point and is then called again, so it records a target before writing it.
+    """
+
+    def seal(self, work: Work) -> MoveRecord:
+        """Fix the source, so that it no longer changes unnoticed. Advances to SEALED."""
+
+    def copy(self, work: Work) -> MoveRecord:
+        """Make the new copy, which no reader sees yet. Advances to COPIED."""
+
+    def verify(self, work: Work) -> MoveRecord:
+        """Compare the copy with its source. Advances to VERIFIED, or raises VerificationError."""
+
+    def commit(self, work: Work) -> MoveRecord:
+        """Make the copy authoritative and trash what it supersedes, in one transaction. Advances to COMMITTED."""
+
+
+@runtime_checkable
+class CheckedTransitionEffects(TransitionEffects, Protocol):
+    """A transition that puts rows in a new place, and therefore validates their quality between seal and copy."""
+
+    def check(self, work: Work) -> CheckpointReport:
+        """Run the checkpoint. To read the rows only once, it may make the copy as well (`work.made_at`)."""
