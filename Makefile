@@ -2,12 +2,15 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow check format docs bench faults matrix lowest engines installed image clean moved
+.PHONY: help demo up down status test test-all test-slow check format docs lock bench faults matrix lowest engines installed image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
 PY := $(VENV)/bin/python
-EXTRAS := embedded,demo,test,bench
+# The stack and the demo need only these extras. The other targets add the test tools and the benchmarks' peers.
+EXTRAS := embedded,demo
+TEST_EXTRAS := $(EXTRAS),test,bench
+TEST_STAMP := $(VENV)/.installed-tests
 # The Python for the environment; if empty, the first supported one that is found.
 PYTHON ?=
 PYTHONS := python3.11 python3.12 python3.13 python3.14 python3 $(wildcard /usr/local/bin/python3.1[1234] $(HOME)/.pyenv/versions/3.1[1234].*/bin/python3)
@@ -27,7 +30,7 @@ KEEP ?=
 N ?=
 # Minutes after which `make test-slow` starts no further test.
 BUDGET ?= 10
-PURE := tests/test_tidy.py tests/text/test_cover.py tests/test_docs.py tests/upgrade/test_offered.py \
+PURE := tests/test_tidy.py tests/test_dependencies.py tests/text/test_cover.py tests/test_docs.py tests/upgrade/test_offered.py \
   tests/policy $(wildcard tests/*/plan tests/*/*/plan)
 # Restricts the test targets to a path, a feature or any other pytest -k expression.
 T ?=
@@ -51,10 +54,24 @@ ifneq ($(shell [ ! -s $(STAMP) ] || [ "$$(cat $(STAMP))" = "$$(pwd -P)" ] || ech
 $(STAMP): moved
 endif
 
+define QUIETLY
+trap 'exit 130' INT TERM  # otherwise Ctrl-C would look like a failed installation
+quietly() { said=$$("$$@" 2>&1) || { echo "$$said" >&2; return 1; }; }  # no traceback for Ctrl-C
+endef
+
+# Installs the project with the extras in $(1). uv is ten times faster than pip but ignores pip's configuration, so a
+# mirror that is configured only there needs pip.
+define INSTALL
+[ -w "$${HOME:-/}" ] || export UV_NO_CACHE=1 PIP_NO_CACHE_DIR=1
+quietly $(PY) -m pip install --quiet -c constraints.txt uv \
+  && quietly $(PY) -m uv pip install --quiet --python $(PY) -c constraints.txt -e '.[$(1)]' \
+  || { echo "== uv failed; retrying with pip (two minutes)"
+       quietly $(PY) -m pip install --quiet --no-compile -c constraints.txt -e '.[$(1)]'; }
+endef
+
 $(STAMP): pyproject.toml constraints.txt
 	@began=$$SECONDS
-	trap 'exit 130' INT TERM  # otherwise Ctrl-C would look like a failed installation
-	quietly() { said=$$("$$@" 2>&1) || { echo "$$said" >&2; return 1; }; }  # no traceback for Ctrl-C
+	$(QUIETLY)
 	[ "$$(cat $@ 2>/dev/null)" = "$$(pwd -P)" ] || grep -qsF "$$(pwd -P)/" $(VENV)/bin/activate || rm -rf $(VENV)
 	if [ ! -x $(PY) ]; then
 	  for python in $(or $(PYTHON),$(PYTHONS)) none; do "$$python" -c '$(WILL_DO)' 2>/dev/null && break; done
@@ -66,15 +83,16 @@ $(STAMP): pyproject.toml constraints.txt
 	  quietly "$$python" -m venv $(VENV)
 	fi
 	echo "== installing into $(VENV) with $$($(PY) -V) (a minute or less, once)"
-	# uv is ten times faster than pip but ignores pip's configuration, so a mirror that is configured only there needs pip.
-	[ -w "$${HOME:-/}" ] || export UV_NO_CACHE=1 PIP_NO_CACHE_DIR=1
-	quietly $(PY) -m pip install --quiet -c constraints.txt uv \
-	  && quietly $(PY) -m uv pip install --quiet --python $(PY) -c constraints.txt -e '.[$(EXTRAS)]' \
-	  || { echo "== uv failed; retrying with pip (two minutes)"
-	       quietly $(PY) -m pip install --quiet --no-compile -c constraints.txt -e '.[$(EXTRAS)]'; }
+	$(call INSTALL,$(EXTRAS))
 	quietly $(PY) -m tiering.kernels
 	echo "== installed in $$((SECONDS - began)) s"
 	pwd -P > $@
+
+$(TEST_STAMP): $(STAMP)
+	@$(QUIETLY)
+	echo "== installing the test tools (once)"
+	$(call INSTALL,$(TEST_EXTRAS))
+	touch $@
 
 moved:
 
@@ -92,20 +110,24 @@ down: $(STAMP) ## stop the stack; the data stays in .stack/
 status: $(STAMP) ## show what is running
 	@$(VENV)/bin/tiering status
 
-check: $(STAMP) ## check format, lint, types and structure, and run the tests without servers
+check: $(TEST_STAMP) ## check format, lint, types and structure, and run the tests without servers
 	@echo "== ruff format"; $(PY) -m ruff format --check --quiet .
 	echo "== ruff"; $(PY) -m ruff check --quiet .
 	echo "== mypy"; $(PY) -m mypy
 	echo "== structure, pure tests and compatibility with earlier releases"
 	$(PY) -m pytest -q $(PURE)
 
-docs: $(STAMP) ## regenerate docs/reference/commands.md from the help texts, and prefect.yaml from the policy
+docs: $(TEST_STAMP) ## regenerate docs/reference/commands.md from the help texts, and prefect.yaml from the policy
 	@$(PY) -m tests.cli.reference
 	@$(PY) -m tiering.cli schedules export --shipped --force --out prefect.yaml
 
-format: $(STAMP) ## format the code and apply automatic lint fixes
+format: $(TEST_STAMP) ## format the code and apply automatic lint fixes
 	@$(PY) -m ruff check --quiet --fix . || true
 	$(PY) -m ruff format --quiet .
+
+lock: $(STAMP) ## regenerate constraints.txt from pyproject.toml; UPGRADE=1 also takes newer versions
+	@echo uv | $(PY) -m uv pip compile --quiet --universal --python-version 3.11 --all-extras --no-annotate \
+	  --custom-compile-command 'make lock' $(if $(UPGRADE),--upgrade) --output-file constraints.txt pyproject.toml -
 
 # The tests download nothing: the servers are installed first.
 define PYTEST
@@ -118,32 +140,32 @@ fi
 $(PY) -m pytest -q "$$@"
 endef
 
-test: $(STAMP) ## test every feature on real servers, with fixed seeds (T=path_or_feature)
+test: $(TEST_STAMP) ## test every feature on real servers, with fixed seeds (T=path_or_feature)
 	@[ -e "$${T%%::*}" ] && marks= || marks='not slow'  # an explicit path includes its slow tests
 	$(PYTEST) -m "$$marks"
 
-test-all: $(STAMP) ## run all tests, including slow ones, with random seeds (T=path_or_feature)
+test-all: $(TEST_STAMP) ## run all tests, including slow ones, with random seeds (T=path_or_feature)
 	@export SEED="$${SEED:-random}"
 	$(PYTEST)
 
-test-slow: $(STAMP) ## run slow tests for BUDGET minutes, recently changed features first; list the rest
+test-slow: $(TEST_STAMP) ## run slow tests for BUDGET minutes, recently changed features first; list the rest
 	@$(PYTEST) --budget $(BUDGET)
 
-bench: $(STAMP) ## run or resume the benchmarks (FULL=1: full size); writes build/bench.json
+bench: $(TEST_STAMP) ## run or resume the benchmarks (FULL=1: full size); writes build/bench.json
 	@$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m tests.bench $(if $(FULL),--full)
 
-faults: $(STAMP) ## run or resume the fault campaigns (FULL=1: full size; N=kills); writes build/faults.json
+faults: $(TEST_STAMP) ## run or resume the fault campaigns (FULL=1: full size; N=kills); writes build/faults.json
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" SEED="$${SEED:-random}"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m tests.faults.all $(if $(FULL),--full) $(if $(N),--n $(N))
 
-matrix: $(STAMP) ## test against every server version installed here; writes build/matrix.json
+matrix: $(TEST_STAMP) ## test against every server version installed here; writes build/matrix.json
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m tests.matrix
 
-lowest: $(STAMP) ## test moves, backups, the client and the CLI with the oldest allowed dependencies
+lowest: $(TEST_STAMP) ## test moves, backups, the client and the CLI with the oldest allowed dependencies
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" NUMBA_CACHE_DIR="$$PWD/build/lowest/numba"
 	$(PY) -m uv venv --quiet --clear --python $(PY) build/lowest
 	$(PY) -m uv pip install --quiet --python build/lowest --resolution lowest-direct -e '.[embedded]' 'pytest>=9' 'hypothesis>=6.100'
@@ -172,17 +194,17 @@ $(ENGINES)/promtool:
 	"$${apt[@]}" download promtool 2>/dev/null || "$${apt[@]}" download prometheus
 	dpkg --extract prom*.deb debian && ln -sf debian/usr/bin/promtool .
 
-engines: $(STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool ## run the tests that need Valkey, Patroni, Kubernetes or Prometheus; downloads them to build/
+engines: $(TEST_STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool ## run the tests that need Valkey, Patroni, Kubernetes or Prometheus; downloads them to build/
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
 	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/monitor/plan/test_rules.py \
 	  tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
-installed: $(STAMP) ## build and install the wheel, and run the steps in docs/getting-started/installed.md
+installed: $(TEST_STAMP) ## build and install the wheel, and run the steps in docs/getting-started/installed.md
 	@$(PY) -m pytest -q -s tests/installed/first_run.py
 
-image: $(STAMP) ## build the image and run the steps in docs/guides/deployment.md; needs root and Podman
+image: $(TEST_STAMP) ## build the image and run the steps in docs/guides/deployment.md; needs root and Podman
 	@$(PY) -m pytest -q -s tests/infra/first_run.py
 
 clean: ## stop the stack, and delete the environment and all data; FORCE=1: even the only copy of your rows
