@@ -23,6 +23,8 @@ def summarise(entries, first_seed):
     row |= {"failovers": counts["failover"] + counts["real switchover"]}
     row |= {"real_failovers": counts["real failover"] + counts["real switchover"]}
     row |= {"kills": sum(count for name, count in counts.items() if name.startswith("killed"))}
+    row |= {"staging_commands": counts["staging: refused"] + counts["staging: done"]}
+    row |= {"policy_edits": counts["editpolicy"], "damaged": counts["damage"], "new_clusters": counts["newcluster"]}
     return row | {"failed": failed, "ok": not failed}
 
 

@@ -8,6 +8,7 @@ from copy import deepcopy
 from tests.history import operations as op
 from tests.history.model import DUE_AFTER_DAYS
 from tests.history.operations import DATASETS, PERSONS, STORES, TABLE, History
+from tests.history.staging import COMMANDS
 
 REGIONS_EVERY = 10
 AGES = (0, 2, 3, 5, 5, 6, 6, 7, 12)
@@ -18,6 +19,13 @@ KILL_CHANCES = {
     **dict.fromkeys((op.Compact, op.Sweep, op.Undo, op.Undelete), 0.2),
     **dict.fromkeys((op.Delete, op.Erase, op.Untier), 0.3),
 }
+
+STAGING_HABITS = (
+    ("untier", "sweep"),
+    ("install", "write", "hot-to-warm", "warm-to-cold", "sweep"),
+    ("install", "reconcile", "delete", "sweep"),
+)
+"""What people do on staging, each of which would cost production rows."""
 
 ENDING = (
     op.Reconcile(accept_loss=True),
@@ -55,6 +63,7 @@ class _Draw:
         self.points = []  # `ahead` at each restore point
         self.first_point = 1
         self.holds = []
+        self.has_staging = False
         self.ahead = {}  # (dataset, day) → the transitions that the unit has before it, if nothing is restored
 
     def opening(self):
@@ -80,6 +89,11 @@ class _Draw:
             self.restore: 14 if self.world == "regions" else 9,
             self.mirror: 2,
             self.change_region: 11 if self.world == "regions" else 3,
+            self.edit_policy: 4,
+            self.damage: 4,
+            self.restore_after_a_mistake: 3,
+            self.use_staging: 0 if self.world == "regions" else 7,
+            self.change_cluster: 0 if self.world == "regions" else 2,
         }
         [chosen] = self.dice.choices(list(weights), list(weights.values()))
         return [self._sometimes_killed(operation) for operation in chosen()]
@@ -159,6 +173,43 @@ class _Draw:
             return [*before, op.Failover(), *self._until_reconciled()]
         self.first_point = len(self.points) + 1  # earlier ones stay behind in the old region
         return [*before, self.dice.choice((op.Failover(), op.Switchover())), *self.back_up()]
+
+    def edit_policy(self):
+        return [op.EditPolicy(self.dice.choice((TABLE, *DATASETS)), self.dice.choice(op.POLICY_EDITS))]
+
+    def damage(self):
+        unit, moves = self._cold_unit(self.dice.choice(DATASETS))
+        damaged = [*moves, *self._some_of(self.mirror), op.Damage(*unit, self.dice.randrange(100))]
+        return [*damaged, *self._some_of(self.sweep, lambda: [op.Scrub()]), *self._until_reconciled()]
+
+    def restore_after_a_mistake(self):
+        """Change a cold unit, sweep after the undo window, and take PostgreSQL back to before the change."""
+        unit, moves = self._cold_unit(TABLE)
+        before = [*moves, *self.back_up()]
+        mistake = self.dice.choice((op.Delete(*unit, (0, 2, 4)), op.Untier(*unit)))
+        restore = op.Restore(len(self.points), (op.HOT_PG, op.WARM_PG))
+        return [*before, mistake, op.Mirror(), *self.wait(2), op.Sweep(), restore, op.Reconcile()]
+
+    def use_staging(self):
+        """Most staging systems are new; an old one has fallen behind production."""
+        unit, moves = self._cold_unit(self.dice.choice((TABLE, *DATASETS)))
+        if not self.has_staging or self.dice.random() < 0.6:
+            moves.append(op.Stage(is_copy=self.dice.random() < 0.65))
+        self.has_staging = True
+        commands = self.dice.choice((*STAGING_HABITS, tuple(self.dice.sample(COMMANDS, 4))))
+        return [*moves, op.Staged(commands, *unit)]
+
+    def change_cluster(self):
+        self.first_point, self.has_staging = len(self.points) + 1, True
+        return [op.NewCluster(), *self.back_up()]
+
+    def _cold_unit(self, dataset):
+        """Choose a unit that is probably cold, or else write one. Return it, and the operations that it takes."""
+        cold = [unit for unit, ahead in self.ahead.items() if unit[0] == dataset and ahead == ["expire"]]
+        if cold:
+            return self.dice.choice(cold), []
+        unit = dataset, self.today - self.dice.choice((5, 6, 7))
+        return unit, [*self._write(unit), *self._move(dataset, "hot-to-warm"), *self._move(dataset, "warm-to-cold")]
 
     def _until_reconciled(self):
         """Schedules and applications do not wait for the operator."""

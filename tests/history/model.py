@@ -7,6 +7,7 @@ has been seen must stay, and one that has been missed must not come back.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -18,6 +19,9 @@ ABSENT = 0
 
 DUE_AFTER_DAYS = {"hot-to-warm": 1, "merge": 0, "compress": 2, "warm-to-cold": 4, "expire": 10}
 """The policy: the age of a unit's end at which each transition is due."""
+
+RESTORE_WINDOW_DAYS = 3
+"""The policy: for this long, a restore of PostgreSQL finds the lake as it was."""
 
 MIRROR = "mirror"
 """The store of the copies in the other region's lake. They may be used, but that region may be unreachable."""
@@ -58,11 +62,17 @@ class Copy(NamedTuple):
 
 @dataclass(frozen=True)
 class Point:
-    """A restore point: the allowed values then, the last value written, and the rows that were in the hot tier."""
+    """A restore point: the allowed values then, the last value written, and the rows that were in the hot tier.
+
+    `exact_until` is the first day on which the lake need not have its objects any more, and `lake_changes` the model's
+    count at that time.
+    """
 
     allowed: dict[Key, frozenset[int]]
     last_value: int
     hot: frozenset[Key]
+    exact_until: float
+    lake_changes: int
 
 
 @dataclass
@@ -80,6 +90,7 @@ class Model:
         is_mirror_enough: False from a restore, which may remove superseded copies, until the mirror has caught up.
         to_report: rows whose last copy in this region a restore destroyed. Reconcile has to find or report them.
         reported: the rows per (dataset, day or None) that reconcile has reported lost, and no query has missed yet.
+        lake_changes: counts what may take objects from the lake before their time: restores, damage and erasures.
         lost_units: (dataset, day) of the units that reconcile reported lost. Queries over them may fail.
     """
 
@@ -98,6 +109,7 @@ class Model:
     is_mirror_enough: bool = True
     to_report: set[Key] = field(default_factory=set)
     reported: Counter = field(default_factory=Counter)
+    lake_changes: int = 0
     lost_units: set[tuple[str, int]] = field(default_factory=set)
 
     @property
@@ -185,6 +197,7 @@ class Model:
 
     def begin_erasure(self, name):
         self.erasing.add(name)
+        self.lake_changes += 1
         for key in self.allowed:
             if key.person == name and not self.is_held(key.dataset, key.day):
                 self.allowed[key] |= {ABSENT, *self.written[key]}
@@ -196,10 +209,13 @@ class Model:
             self.allowed[key] = frozenset({ABSENT})
         self.erasing.discard(name)
         self.erased.add(name)
+        self.lake_changes += 1
 
     def present(self, copies=()):
         """Return the present state as a restore point."""
-        return Point(dict(self.allowed), self.last_value, frozenset(copy.key for copy in copies if copy.tier == "hot"))
+        hot = frozenset(copy.key for copy in copies if copy.tier == "hot")
+        exact_until = self.today + RESTORE_WINDOW_DAYS if self.is_healthy and not self.erasing else -math.inf
+        return Point(dict(self.allowed), self.last_value, hot, exact_until, self.lake_changes)
 
     def mirror(self):
         self.is_mirror_enough |= self.is_healthy
@@ -219,6 +235,9 @@ class Model:
     def _go_back(self, stores, point, copies):
         """Some stores went back to a point, and `copies` is all that is left in any store."""
         self.is_reconciled = False
+        self.lake_changes += LAKE in stores
+        is_lake_whole = self.today < point.exact_until and self.lake_changes == point.lake_changes
+        is_table_exact = is_lake_whole and {HOT_PG, WARM_PG} <= stores
         self.deletes = {number: dict.fromkeys(rows, ABSENT) for number, rows in self.deletes.items()}
         copies = [copy for copy in copies if copy.tier != "deleted"]
         if not self.to_report:
@@ -228,7 +247,9 @@ class Model:
         for key, before in self.allowed.items():
             left = [copy for copy in copies if copy.key == key]
             self.allowed[key] = self._after_restore(key, stores, point, left)
-            if self._has_survived(key, left):
+            if is_table_exact and key.dataset == TABLE and ABSENT not in point.allowed.get(key, {ABSENT}):
+                self.allowed[key] = point.allowed[key]  # in whichever tier it was, and whatever was done to it since
+            elif self._has_survived(key, left):
                 self.to_report.discard(key)
             elif key in self.deleted and WRITTEN_TO[key.dataset] in stores:
                 continue  # it may have been written after the point, although it existed then

@@ -13,6 +13,7 @@ TABLE, DOCUMENTS = DATASETS = ("visits", "comments")
 HOT_PG, WARM_PG, HOT_MONGO, WARM_MONGO, LAKE = STORES = ("hot_pg", "warm_pg", "hot_mongo", "warm_mongo", "lake")
 TRANSITIONS = ("hot-to-warm", "merge", "compress", "warm-to-cold", "expire")
 PERSONS = range(5)
+POLICY_EDITS = ("name", "time_column", "key")
 
 
 class Operation:
@@ -150,6 +151,49 @@ class Switchover(Operation):
 
 @dataclass(frozen=True)
 class Fsck(Operation):
+    pass
+
+
+@dataclass(frozen=True)
+class Stage(Operation):
+    """Set up staging on production's buckets: a copy of its PostgreSQL databases, or else a second installation."""
+
+    is_copy: bool
+
+
+@dataclass(frozen=True)
+class Staged(Operation):
+    """Run some of `staging.COMMANDS` on staging, and follow their hints."""
+
+    commands: tuple[str, ...]
+    dataset: str
+    day: int
+
+
+@dataclass(frozen=True)
+class NewCluster(Operation):
+    """Dump PostgreSQL into a new cluster, which takes over. The old databases live on as staging."""
+
+
+@dataclass(frozen=True)
+class EditPolicy(Operation):
+    """Change one of a dataset's POLICY_EDITS, query and install with that policy, and change it back."""
+
+    dataset: str
+    edit: str
+
+
+@dataclass(frozen=True)
+class Damage(Operation):
+    """Flip one bit of a cold unit's object, at this percentage of its length. Its size and metadata stay."""
+
+    dataset: str
+    day: int
+    percent: int
+
+
+@dataclass(frozen=True)
+class Scrub(Operation):
     pass
 
 

@@ -26,7 +26,7 @@ def find_copies(world):
     """List the copies in the primary region and the mirror. Noncurrent versions of objects do not count."""
     places = list(_databases(world))
     for store, site in ((LAKE, world.site), (MIRROR, world.other)):
-        places += [(store, "cold", text) for _, text in _objects(world.lake(site), current_only=True)]
+        places += [(store, "cold", text) for _, text in _objects(world, site, current_only=True)]
     return [Copy(key, value, store, tier) for store, tier, text in places for key, value in read_notes(text)]
 
 
@@ -34,7 +34,7 @@ def find_traces(world, names):
     """List the places in either region that contain one of these names, including noncurrent versions of objects."""
     places = [(f"{store}, {tier}", text) for store, tier, text in _databases(world)]
     for site in (world.site, world.other):
-        objects = _objects(world.lake(site), current_only=False)
+        objects = _objects(world, site, current_only=False)
         places += [(f"{site.setting('region')}, {key}", text) for key, text in objects]
     return [(name, place) for place, text in places for name in names if name in text]
 
@@ -53,9 +53,12 @@ def _kind_of_trash(name):
     return "deleted" if name.endswith("_deleted") else "trash"
 
 
-def _objects(bucket, current_only):
-    """Yield the key and the text of each Parquet object."""
+def _objects(world, site, current_only):
+    """Yield the key and the text of each Parquet object that is not damaged."""
+    bucket = world.lake(site)
     for version in bucket.versions("lake/"):
+        if version["ETag"] in world.damaged:
+            continue
         if version["Key"].endswith(".parquet") and (version["IsLatest"] or not current_only):
             if version["ETag"] not in _texts:
                 file = parquet.ParquetFile(io.BytesIO(bucket.read(version)["Body"]))

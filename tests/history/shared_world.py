@@ -5,13 +5,26 @@ The other region is only a second bucket, which the product's mirror fills.
 
 from __future__ import annotations
 
+import re
 import secrets
+import subprocess
+from contextvars import Context
 
 from psycopg2 import sql
 from pymongo import IndexModel
 
 from tests.history.operations import LAKE
-from tests.history.world import EAST, WEST, World
+from tests.history.world import EAST, WEST, Bucket, Site, World, make_cheap
+from tiering.embedded import Stack
+
+BUCKET_KINDS = ("lake", "backup", "files")
+
+
+class SeparateSite(Site):
+    """An installation whose commands do not use the connections that the world keeps open for production."""
+
+    def tiering(self, *words):
+        return Context().run(super().tiering, *words)
 
 
 class SharedWorld(World):
@@ -20,6 +33,7 @@ class SharedWorld(World):
         self.stack, self.is_one_database = stack, is_one_database
         self.name = f"history-{secrets.token_hex(4)}"
         self.databases = {"hot": self.name} | ({} if is_one_database else {"warm": f"{self.name}-warm"})
+        self.cluster, self._new_stacks = stack.postgres, []
         self._collections, self._contents = {}, {}
 
     def open(self):
@@ -29,25 +43,36 @@ class SharedWorld(World):
         self.install()
 
     def _open_region(self, region):
-        s3, (access_key, secret_key) = self.stack.s3.client(), self.stack.s3.credentials
-        settings = {"s3_url": self.stack.s3.url, "s3_access_key": access_key, "s3_secret_key": secret_key}
-        settings["backup_key"] = self.stack.state.key("backup")
-        for kind in ("lake", "backup", "files"):
-            settings[f"{kind}_bucket"] = bucket = f"{self.name}-{region}-{kind}"
+        s3 = self.stack.s3.client()
+        for bucket in self._buckets(region):
             s3.create_bucket(Bucket=bucket)
             s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+        return self.write_settings(region, self._settings(region))
+
+    def _buckets(self, region):
+        return [f"{self.name}-{region}-{kind}" for kind in BUCKET_KINDS]
+
+    def _settings(self, region):
+        access_key, secret_key = self.stack.s3.credentials
+        settings = {"s3_url": self.stack.s3.url, "s3_access_key": access_key, "s3_secret_key": secret_key}
+        settings["backup_key"] = self.stack.state.key("backup")
+        settings |= {f"{kind}_bucket": f"{self.name}-{region}-{kind}" for kind in BUCKET_KINDS}
         for side in ("hot", "warm"):
             database = self.databases.get(side, self.name)
-            settings[f"{side}_pg_url"] = self.stack.postgres.url(database)
+            settings[f"{side}_pg_url"] = self.cluster.url(database)
             settings[f"{side}_mongo_url"] = self.stack.mongo.url(database)
-        return self.write_settings(region, settings)
+        return settings
 
     def close(self):
         self.disconnect()
+        for stack in self._new_stacks:
+            stack.down()
+        self.cluster = self.stack.postgres
         for (database,) in self.stack.postgres.query("SELECT datname FROM pg_database WHERE datname ^@ %s", self.name):
             self._administer("DROP DATABASE {} WITH (FORCE)", database)
         for side, database in self.databases.items():
             self.mongo(side).client.drop_database(database)
+            self.mongo(side).client.drop_database(f"{database}-staging")
         s3 = self.stack.s3.client()
         for bucket in s3.list_buckets()["Buckets"]:
             if bucket["Name"].startswith(self.name):
@@ -75,13 +100,66 @@ class SharedWorld(World):
     def switch_over(self):
         self.site.ok("mirror", "--once")
 
+    def stage(self, is_copy):
+        """Set up staging with production's settings, but for its PostgreSQL and, unless it is a copy, its MongoDB."""
+        urls = {}
+        for side in ("hot", "warm"):
+            database = self.databases.get(side, self.name)
+            if side in self.databases:
+                self._copy_database(database if is_copy else "template1", f"{database}-staging")
+            urls[f"{side}_pg_url"] = self.cluster.url(f"{database}-staging")
+            if not is_copy:
+                urls[f"{side}_mongo_url"] = self.stack.mongo.url(f"{database}-staging")
+                self.mongo(side).client.drop_database(f"{database}-staging")
+        self._write_staging(urls)
+        if not is_copy:
+            self.staging.sql(self.create_table)
+        if not is_copy and not self.owners_table:  # it has rows although its installation is refused
+            self.staging.sql(f"CREATE TABLE {self.table}_late PARTITION OF {self.table} DEFAULT")
+
+    def move_to_new_cluster(self):
+        """Dump the databases into a new cluster and point production at it. Earlier restore points stay behind."""
+        self.disconnect()
+        self._write_staging({})
+        self.directory.chmod(0o711)  # root runs PostgreSQL as another user
+        new = Stack(self.directory / f"cluster-{len(self._new_stacks)}", {"postgres"})
+        self._new_stacks.append(new)
+        new.up()
+        make_cheap(new)
+        old, self.cluster = self.cluster, new.postgres
+        for database in self.databases.values():
+            self._administer("CREATE DATABASE {}", database)
+            dump = subprocess.run([old.bin / "pg_dump", old.url(database)], capture_output=True, check=True).stdout
+            load = [old.bin / "psql", "--set", "ON_ERROR_STOP=1", self.cluster.url(database)]
+            subprocess.run(load, input=dump, capture_output=True, check=True)
+        self.site, self.other = (self.write_settings(region, self._settings(region)) for region in (EAST, WEST))
+        self.points.clear()
+
+    def shared_contents(self):
+        """Return what staging can reach: the versions in every bucket, and the documents of MongoDB."""
+        buckets = [Bucket(self.lake().client, name) for region in (EAST, WEST) for name in self._buckets(region)]
+        kinds = ("Versions", "DeleteMarkers")
+        found = {(b.name, version["Key"], version["VersionId"]) for b in buckets for version in b.versions(kinds=kinds)}
+        for side in self.databases:
+            dump = _dump(self.mongo(side))
+            found |= {(side, name, str(document)) for name, (documents, _) in dump.items() for document in documents}
+        return found
+
+    def _write_staging(self, changes):
+        text = (self.site.directory / ".env").read_text()
+        for name, value in changes.items():
+            text = re.sub(rf"(?m)^TIERING_{name.upper()}=.*$", f"TIERING_{name.upper()}='{value}'", text)
+        self.staging = SeparateSite(self.directory / "staging")
+        self.staging.directory.mkdir(exist_ok=True)
+        (self.staging.directory / ".env").write_text(text)
+
     def _copy_database(self, source, target):
         self.disconnect()
         self._administer("DROP DATABASE IF EXISTS {} WITH (FORCE)", target)
         self._administer("CREATE DATABASE {} TEMPLATE {} STRATEGY file_copy", target, source)
 
     def _administer(self, statement, *names):
-        with self.stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
+        with self.cluster.connect("postgres") as connection, connection.cursor() as cursor:
             cursor.execute(sql.SQL(statement).format(*map(sql.Identifier, names)))
 
     def _read_bucket(self, bucket):

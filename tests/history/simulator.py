@@ -12,11 +12,12 @@ from pathlib import Path
 from tests.history import operations as op
 from tests.history.kill import run_killed
 from tests.history.model import MIRROR, Key, Model, Violation, require
-from tests.history.operations import DATASETS, HOT_MONGO, HOT_PG, WARM_MONGO, WARM_PG
+from tests.history.operations import DATASETS, HOT_MONGO, HOT_PG, LAKE, WARM_MONGO, WARM_PG
 from tests.history.regional_world import RegionalWorld
 from tests.history.scan import find_copies, find_traces
 from tests.history.shared_world import SharedWorld
-from tests.history.world import LEAD_DAYS, clock_on, day_of, read_notes, time_of
+from tests.history.staging import run_on_staging
+from tests.history.world import LEAD_DAYS, UPDATED_DAY, clock_on, day_of, read_notes, time_of
 
 NEWEST_DAY = 2 * LEAD_DAYS
 """Ages count from a dataset's newest row, or from now if that is earlier. With a row on this day, it always is."""
@@ -258,6 +259,62 @@ class Simulator:
         self._check_erased(self.model.gone)
         self.fsck()
 
+    # -- other actors -------------------------------------------------------------------------------------------
+
+    def stage(self, is_copy):
+        if not isinstance(self.world, SharedWorld):
+            return False
+        self.world.stage(is_copy)
+        return True
+
+    def staged(self, commands, dataset, day):
+        """Its commands may fail in any way but a crash. Production's stores must stay as they are."""
+        if self.world.staging is None:
+            return False
+        before = self.world.shared_contents()
+        for command in commands:
+            for line, ran in run_on_staging(self.world, command, dataset, day, self.model.today):
+                self.counts[f"staging: {'refused' if ran.code else 'done'}"] += 1
+                self._report(f"       staging: {line}: exit code {ran.code} {ran.err.strip()}")
+                require("Traceback" not in ran.err, "a command crashes on staging", ran.err)
+        for name in DATASETS:  # first, since lost rows say more than changed objects
+            self._check_rows(name)
+        changed = before ^ self.world.shared_contents()
+        require(not changed, "staging changed production's stores", sorted(changed))
+        return True
+
+    def newcluster(self):
+        if not isinstance(self.world, SharedWorld) or not self.model.is_healthy:
+            return False
+        self.world.move_to_new_cluster()
+        self._command("take-over", "--confirm", self._command("take-over")["phrase"])
+        self.reconcile(accept_loss=False)
+        return True
+
+    def editpolicy(self, dataset, edit):
+        """Under the edited policy, a query fails or is right. If `install` refuses that policy, nothing moves."""
+        if not self.model.is_healthy:
+            return False
+        with self.world.edited_policy(dataset, edit) as (name, time_column):
+            self._check_edited_rows(dataset, name, time_column)
+            is_refused = self.world.tiering("install", *self._at()).code != 0
+            self.counts[f"policy edits {'refused' if is_refused else 'accepted'}"] += 1
+            self._check_edited_rows(dataset, name, time_column)
+            for transition in ("hot-to-warm", "warm-to-cold") if is_refused else ():
+                self.world.tiering("run", transition, "--dataset", name, *self._at())
+        self._command("install", *self._at())
+        return True
+
+    def damage(self, dataset, day, percent):
+        """For the model, the lake has been restored without that object."""
+        if not self.world.damage(dataset, day, percent):
+            return False
+        self.model.restore({LAKE}, self.model.present(), find_copies(self.world))
+        return True
+
+    def scrub(self):
+        self._command("scrub")
+
     # -- checks -------------------------------------------------------------------------------------------------
 
     def _check_rows(self, dataset):
@@ -277,6 +334,15 @@ class Simulator:
             self.model.lost_units -= {(dataset, day) for day in span}
             self.model.observe(dataset, span, rows)
             self.counts["queries checked"] += 1
+
+    def _check_edited_rows(self, dataset, name, time_column):
+        since = time_of(UPDATED_DAY if time_column == "updated_at" else -UPDATED_DAY)
+        ran = self.world.tiering("query", f"SELECT note FROM {name} WHERE {time_column} >= '{since}'", "--json")
+        if ran.code:
+            self._report(f"       query refused: {ran.err.strip()}")
+            return
+        days = {key.day for key in self.model.allowed}
+        self.model.observe(dataset, days, [read_notes(note)[0] for (note,) in ran.json["rows"]])
 
     def _check_holds(self):
         listed = self._command("hold", "list")["holds"]
@@ -320,7 +386,7 @@ class Simulator:
 
 def _changed_by(operation):
     """List the datasets that an operation can change. Queries are a third of a history's cost."""
-    if isinstance(operation, op.Wait | op.Backup | op.Mirror | op.Fsck):
+    if isinstance(operation, op.Wait | op.Backup | op.Mirror | op.Fsck | op.Stage | op.Staged):
         return ()
     return (operation.dataset,) if hasattr(operation, "dataset") else DATASETS
 

@@ -6,14 +6,15 @@ import json
 import re
 import signal
 from abc import ABC, abstractmethod
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import cache
 
 import boto3
+import yaml
 from pymongo import MongoClient, ReplaceOne
 
-from tests.history.model import DUE_AFTER_DAYS, Key
+from tests.history.model import DUE_AFTER_DAYS, RESTORE_WINDOW_DAYS, Key
 from tests.history.operations import DOCUMENTS, TABLE
 from tests.logins import make_logins_cheap
 from tests.together.installation import Installation
@@ -33,7 +34,7 @@ user_data:
   compression: {LEAD_DAYS + DUE_AFTER_DAYS["compress"]}d
   warm_to_cold: {LEAD_DAYS + DUE_AFTER_DAYS["warm-to-cold"]}d
   retention: {LEAD_DAYS + DUE_AFTER_DAYS["expire"]}d
-sweep: {{undo_window: 1d, grace: 0h}}
+sweep: {{undo_window: 1d, grace: 0h, restore_window: {RESTORE_WINDOW_DAYS}d}}
 regions: {{primary: {EAST}, backups: [{WEST}], witness: {WITNESS}}}
 datasets:
   {TABLE}: {{class: user_data, time_column: ts, key: [person, ts], unit: 1d, subject: person}}
@@ -48,19 +49,23 @@ datasets:
     subject: person
     overrides: {{compression: never}}
 """
+UPDATED_DAY = 1000
+"""Every row has this day in `updated_at`, which is the time column after a mistaken edit of the policy."""
+
+COLUMNS = "ts timestamptz, updated_at timestamptz, note text NOT NULL"
 CREATE_TABLE = f"""
 CREATE SCHEMA hot;
-CREATE TABLE hot.{TABLE} (person text, ts timestamptz, note text NOT NULL, PRIMARY KEY (person, ts))
+CREATE TABLE hot.{TABLE} (person text, {COLUMNS}, PRIMARY KEY (person, ts))
 PARTITION BY RANGE (ts)"""
 OWNERS_TABLES = {
     "ordinary": (
         "id",
-        f"""CREATE TABLE app.{TABLE} (id text PRIMARY KEY, person text NOT NULL, ts timestamptz, note text NOT NULL);
+        f"""CREATE TABLE app.{TABLE} (id text PRIMARY KEY, person text NOT NULL, {COLUMNS});
             CREATE INDEX ON app.{TABLE} (ts)""",
     ),
     "partitioned": (
         "person, ts",
-        f"""CREATE TABLE app.{TABLE} (person text, ts timestamptz, note text NOT NULL, PRIMARY KEY (person, ts))
+        f"""CREATE TABLE app.{TABLE} (person text, {COLUMNS}, PRIMARY KEY (person, ts))
             PARTITION BY RANGE (ts); CREATE TABLE app.others PARTITION OF app.{TABLE} DEFAULT;"""
         + "".join(
             f"""CREATE TABLE app.day_{day} PARTITION OF app.{TABLE}
@@ -123,17 +128,21 @@ class World(ABC):
     Attributes:
         site: the installation in the primary region.
         other: the settings of the other region.
+        staging: another database on the same buckets, if there is one.
         points: the restore points that can be reached, with what the world needs to reach them.
+        damaged: the ETags of the objects that were damaged.
     """
 
     site: Site
     other: Site
+    staging: Site | None = None
     is_one_database = True
     owners_table = ""
 
     def __init__(self, directory):
         self.directory = directory
         self.points = {}
+        self.damaged = set()
         self._mongo_clients = {}
         self._stores = None
         (directory / "policies.yaml").write_text(POLICY)
@@ -185,12 +194,52 @@ class World(ABC):
 
     def install(self):
         self.key, create = OWNERS_TABLES.get(self.owners_table, ("person, ts", CREATE_TABLE))
+        self.create_table = f"CREATE SCHEMA app; {create}"
         self.table = f"{'app' if self.owners_table else 'hot'}.{TABLE}"
         if self.owners_table:
             policy = POLICY.replace("key: [person, ts]", f"table: {self.table}, key: [{self.key}]")
             (self.directory / "policies.yaml").write_text(policy)
-        self.site.sql(f"CREATE SCHEMA app; {create}")
+        self.site.sql(self.create_table)
         self.site.ok("install", "--at", clock_on(0))
+
+    @contextmanager
+    def edited_policy(self, dataset, edit):
+        """Make one of POLICY_EDITS for the duration of the block. Yield the dataset's name and time column."""
+        file = self.directory / "policies.yaml"
+        original = file.read_text()
+        policy = yaml.safe_load(original)
+        name, definition = dataset, policy["datasets"].pop(dataset)
+        if edit == "name":
+            name = f"renamed_{dataset}"
+            definition |= {"table": self.table} if dataset == TABLE else {"collection": dataset}
+        elif edit == "time_column":
+            definition["time_column"] = "updated_at"
+            definition["key"] = ["updated_at" if column == "ts" else column for column in definition["key"]]
+        else:
+            definition["key"] = ["person"] if definition["key"] == ["id"] else ["ts"]
+        policy["datasets"][name] = definition
+        try:
+            self.disconnect()
+            file.write_text(yaml.safe_dump(policy, sort_keys=False))
+            yield name, definition["time_column"]
+        finally:
+            self.disconnect()
+            file.write_text(original)
+
+    def damage(self, dataset, day, percent):
+        """Flip a bit of a cold unit's object, leaving no earlier version of it. Return whether there was one."""
+        cold = "SELECT location FROM tiering.unit WHERE (dataset, begin_at, tier) = (%s, %s, 'cold')"
+        keys = [location.split("/", 3)[3] for (location,) in self.site.sql(cold, (dataset, time_of(day)), "warm")]
+        lake = self.lake()
+        current = [version for key in keys for version in lake.versions(key) if version["IsLatest"]]
+        if not current or current[0]["ETag"] in self.damaged:
+            return False
+        stored = lake.read(current[0])
+        body = bytearray(stored["Body"])
+        body[len(body) * percent // 100] ^= 1
+        lake.keep_only(lambda version: version["Key"] != stored["Key"])
+        self.damaged.add(lake.client.put_object(Bucket=lake.name, **stored | {"Body": bytes(body)})["ETag"])
+        return True
 
     def mongo(self, tier):
         """Return the hot or the warm MongoDB database."""
@@ -206,24 +255,35 @@ class World(ABC):
 
     def write(self, dataset, values):
         """Upsert rows, given as key → value, as an application does."""
-        rows = [
-            {"person": key.person, "ts": time_of(key.day), "note": f"<{dataset}/{key.day}/{key.person}/{value}>"}
-            for key, value in values.items()
-        ]
         if dataset == TABLE:
-            self.site.sql(
-                f"""INSERT INTO {self.table} SELECT * FROM json_populate_recordset(NULL::{self.table}, %s)
-                    ON CONFLICT ({self.key}) DO UPDATE SET note = excluded.note""",
-                (json.dumps([row | {"id": _id_of(row)} for row in rows], default=str),),
-            )
+            self.write_table(self.site, values)
         else:
-            writes = [ReplaceOne({"_id": _id_of(row)}, row, upsert=True) for row in rows]
+            writes = [ReplaceOne({"_id": _id_of(row)}, row, upsert=True) for row in _rows_of(values)]
             self.mongo("hot")[dataset].bulk_write(writes)
+
+    def write_table(self, site, values):
+        site.sql(
+            f"""INSERT INTO {self.table} SELECT * FROM json_populate_recordset(NULL::{self.table}, %s)
+                ON CONFLICT ({self.key}) DO UPDATE SET note = excluded.note, updated_at = excluded.updated_at""",
+            (json.dumps([row | {"id": _id_of(row)} for row in _rows_of(values)], default=str),),
+        )
 
     def read_own(self, dataset):
         """Return the (key, value) of the rows that the application finds in its table or collection."""
         rows = self.site.sql(f"TABLE {self.table}") if dataset == TABLE else list(self.mongo("hot")[dataset].find())
         return read_notes(str(rows))
+
+
+def _rows_of(values):
+    return [
+        {
+            "person": key.person,
+            "ts": time_of(key.day),
+            "updated_at": time_of(UPDATED_DAY),
+            "note": f"<{key.dataset}/{key.day}/{key.person}/{value}>",
+        }
+        for key, value in values.items()
+    ]
 
 
 def _id_of(row):
