@@ -4,7 +4,7 @@ import shutil
 import socket
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 
 import psycopg2
@@ -427,28 +427,40 @@ def test_physical_copies_are_refused_but_not_a_restart_a_new_port_or_a_recovery(
         with server.side_copy(at) as side_copy:
             PageViews(side_copy.directory).set_policy()
             swept = side_copy.tiering("sweep", "--at", datetime.now(UTC) + timedelta(days=3))
+            PageViews(side_copy.directory).refusal("backup", "postgresql", "--primary")
+            assert side_copy.sql("SHOW tiering.side_copy") == [("on",)]
         assert contents(production) == before
         assert "is a side copy of" in swept.err
         with server.started(clone(server, "snapshot")) as snapshot:
             assert "is a snapshot" in PageViews(snapshot.directory).refusal("sweep")
 
-        # A recovery elsewhere waits for a person while the original answers, and takes over once it does not.
-        data = server.directory / "recovered" / "data"
-        data.parent.mkdir(mode=0o711)
-        server.ok("recover", "--to", at, "--into", f"postgresql={data}")
-        with server.started(data) as recovered:
-            recovered = PageViews(recovered.directory)
-            recovered.set_policy()
-            recovered.refusal("reconcile")
+        # A recovery beside the original stays a copy, also while the original restarts on another port.
+        with recovered(server, at) as rehearsal:
+            rehearsal.refusal("reconcile")
             port = server.stack.state.port("postgres")
             server.stack.stop("postgres")
-            with socket.create_server(("127.0.0.1", port)):
-                server.stack.up()
-            server.stack.write_env(server.directory / ".env")
-            assert server.stack.state.port("postgres") != port
-            production.ok("sweep")
-            server.stack.stop("postgres")
-            recovered.ok("reconcile")
-            recovered.assert_whole()
+            rehearsal.refusal("reconcile")
+        with socket.create_server(("127.0.0.1", port)):
+            server.stack.up()
+        server.stack.write_env(server.directory / ".env")
+        assert server.stack.state.port("postgres") != port
+        production.ok("sweep")
+
+        server.stack.stop("postgres")
+        with recovered(server, at) as successor:
+            successor.ok("reconcile")
+            successor.assert_whole()
         server.stack.up()
         assert "was taken over" in production.refusal("sweep")
+
+
+@contextmanager
+def recovered(server, at):
+    """Recover to another directory, and start the result under another address."""
+    data = server.directory / "recovered" / "data"
+    data.parent.mkdir(mode=0o711, exist_ok=True)
+    server.ok("recover", "--to", at, "--into", f"postgresql={data}")
+    with server.started(data) as started:
+        site = PageViews(started.directory)
+        site.set_policy()
+        yield site

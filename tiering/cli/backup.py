@@ -185,12 +185,15 @@ def backup(
     from tiering.backup import api
     from tiering.backup.primary import is_of_another_cluster
     from tiering.backup.sources import MAIN, sources_to_back_up
+    from tiering.stores.owner.guard import standalone_guard
+    from tiering.stores.owner.plan import VAULT
 
     settings, catalogue = api.opened()
     taken = []
     for source_name in [source] if source else list(sources_to_back_up(settings, store)) or [MAIN]:
         backups = api.backups_of(catalogue, store, source_name, settings.scratch_dir)
         if is_primary and (url := sources_to_back_up(settings, store).get(source_name)):
+            standalone_guard(settings, VAULT)(False)  # a copy must not lose the flag that shows what it is
             backups.make_primary(url)
         with out.progress(f"backing up {store}/{source_name}") as advance:
             new_backup = api.take(settings, catalogue, store, kind, source_name, datetime.now(UTC), advance)

@@ -284,9 +284,9 @@ class _Check:
 
     def require_owner(self, operation: str) -> _Check:
         """Raise NotOwner unless the database owns the stores that were read. Return this check."""
-        if not self.found:
-            self.stores.ownership.require(operation, self.holders, self.needs)
-        elif refusal := self.stores.ownership.survey(self.holders).refusal:  # leaves a replaced store empty
+        ownership = self.stores.ownership
+        ownership.require(operation, () if self.found else self.holders, self.needs)  # leaves a replaced store empty
+        if self.found and (refusal := ownership.survey(self.holders).refusal):
             raise refusal.error(operation)
         return self
 

@@ -44,6 +44,7 @@ class OwnerSurvey:
     Attributes:
         claim: this database's claim, which a copy has too.
         recovered_from: the claim that it may replace without asking, because our own recovery has restored it.
+        rival: the same, if that claim's database still answers. Then a person must decide.
     """
 
     ledger: LedgerFacts
@@ -51,6 +52,7 @@ class OwnerSurvey:
     claim: OwnerClaim | None
     refusal: OwnerRefusal | None
     recovered_from: OwnerClaim | None = None
+    rival: OwnerClaim | None = None
 
 
 class Ownership:
@@ -81,7 +83,7 @@ class Ownership:
             strangers = [store for store in named if plan.is_of_stranger(store, source.installation_id)]
             refusal = plan.find_refusal(facts, replace(source, database=facts.database), strangers)
             return OwnerSurvey(facts, stores, claim, refusal, source)
-        return OwnerSurvey(facts, stores, claim, refusal)
+        return OwnerSurvey(facts, stores, claim, refusal, rival=source)
 
     def require(self, operation: str, names: Collection[str] = (), needs: Collection[str] = ()) -> OwnerSurvey:
         """Refuse an operation unless this database owns the named stores, and claim those that have no owner yet.
@@ -92,6 +94,8 @@ class Ownership:
         """
         for _ in range(_ATTEMPTS):
             survey = self.survey(names, needs)
+            if survey.rival and survey.ledger.may_record:
+                self._forfeit_recovery(survey.ledger, survey.ledger.claim or survey.rival)
             if survey.refusal:
                 raise survey.refusal.error(operation)
             if survey.recovered_from:
@@ -111,7 +115,15 @@ class Ownership:
         is_one_mongo = name == plan.WARM_MONGO and name not in self.holders
         return WriteGuard(_StoreCheck(self, plan.HOT_MONGO if is_one_mongo else name))
 
-    def replace_claim(self, survey: OwnerSurvey, installation_id: str, actor: str, *, is_ended: bool = False) -> bool:
+    def replace_claim(
+        self,
+        survey: OwnerSurvey,
+        installation_id: str,
+        actor: str,
+        needs: Collection[str] = (),
+        *,
+        is_ended: bool = False,
+    ) -> bool:
         """Write a claim of a new epoch, which fences every other database. Return False if another process was first.
 
         The first store decides a race. If this is killed after that, or a store is unreachable, `require` finishes it.
@@ -122,12 +134,18 @@ class Ownership:
         # A store without a claim may be an empty server that awaits its restore.
         claimed = [store for store in survey.stores if store.claim or store.name == LAKE]
         ours = [store for store in claimed if not plan.is_of_stranger(store, installation_id)]
-        if ours and not self._write(ours[0], claim, ()):
+        if ours and not self._write(ours[0], claim, needs):
             return False
         if survey.ledger.may_record and not ledger.record_claim(self.warm, claim, survey.ledger.claim):
             return False
         self._installation_id = installation_id
-        return all([self._write(store, claim, ()) for store in ours[1:]])  # noqa: C419  # tries every store
+        written = [self._write(store, claim, needs) for store in ours[1:]]
+        return all(written)
+
+    def _forfeit_recovery(self, facts: LedgerFacts, claim: OwnerClaim) -> None:
+        """Use up a recovery that runs beside its original. It would otherwise take over when that restarts."""
+        original = replace(claim.database, recovery_id=facts.database.recovery_id)
+        ledger.record_claim(self.warm, replace(claim, database=original), facts.claim)
 
     def _read(self, names: Collection[str], needs: Collection[str]) -> Iterator[StoreFacts]:
         for name, holder in self.holders.items():

@@ -61,18 +61,19 @@ def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = Tru
         NotOwner: the database is a standby, or the ledger and the stores belong to different installations.
         CommitConflict: another take-over was first.
     """
-    survey = ownership.survey(ownership.holders, ownership.holders if needs_every_store else ())
+    needs = list(ownership.holders) if needs_every_store else []
+    survey = ownership.survey(ownership.holders, needs)
     if not needs_every_store and (own := survey.claim):  # a failover leaves a stranger's store alone
         ours = tuple(store for store in survey.stores if not plan.is_of_stranger(store, own.installation_id))
         survey = replace(survey, stores=ours)
     planned = _plan(ownership, survey)
     if planned.reason:
-        if not ownership.replace_claim(survey, planned.installation_id, actor):
+        if not ownership.replace_claim(survey, planned.installation_id, actor, needs):
             raise errors.CommitConflict(OPERATION, "the stores", "another take-over was first", "Run it again.")
         if survey.ledger.may_record:
             with ownership.warm.transaction("record", "the take-over") as connection:
                 audit(connection, actor, "take-over", "", None, {"database": planned.database, "was": planned.reason})
-    ownership.require(OPERATION, [store.name for store in survey.stores])
+    ownership.require(OPERATION, [store.name for store in survey.stores], needs)
     return planned
 
 
@@ -84,7 +85,7 @@ def end_installation(ownership: Ownership, actor: str) -> None:
     """
     ownership.require("uninstall", [LAKE], [LAKE])
     survey = ownership.survey([name for name in ownership.holders if name not in (plan.HOT_MONGO, plan.WARM_MONGO)])
-    if survey.claim and not ownership.replace_claim(survey, survey.claim.installation_id, actor, is_ended=True):
+    if survey.claim and not ownership.replace_claim(survey, survey.claim.installation_id, actor, [LAKE], is_ended=True):
         raise errors.CommitConflict("uninstall", "the stores", "they were taken over meanwhile", "Run it again.")
 
 
