@@ -12,7 +12,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -155,7 +155,8 @@ class WiredPostgres(Wired):
 
             class Listening(Cursor):
                 def execute(self, query: Any, vars: Any = None) -> None:
-                    with wire.call(f"{name}.execute"):
+                    is_ping = query == "SELECT true"  # the pool sends it or not, depending on the clock
+                    with nullcontext() if is_ping else wire.call(f"{name}.execute"):
                         super().execute(query, vars)
 
                 def copy_expert(self, *args: Any, **kwargs: Any) -> None:
