@@ -195,11 +195,15 @@ def _run_transitions(
 def _plans(dataset: str, transitions: Sequence[Transition], now: datetime, dry_run: bool) -> Iterator[Plan]:
     """Plan each round once the one before has moved. A dry run shows all rounds in one plan."""
     rounds = lifecycle.rounds(dataset, transitions)
+    # A copy: Prefect tracks results by identity, and would draw an edge to each dataset across the others' labels.
+    name = dataset.encode().decode()
+    prepared = []
     if not dry_run:
-        lifecycle.prepare_dataset(dataset, now, owner())
+        prepared.append(lifecycle.prepare_dataset(name, now, owner(), return_state=True))
+        prepared[0].result()  # raises its error
     show: Callable[[str, Plan], None] = report.show_plan if dry_run else report.show_stays
     for steps in [sum(rounds, ())] if dry_run else rounds:
-        plan = lifecycle.plan_moves(dataset, now, steps, warns=dry_run)
+        plan = lifecycle.plan_moves(name, now, steps, warns=dry_run, wait_for=prepared)
         show(runtime.flow_run.flow_name, plan)
         yield plan
 

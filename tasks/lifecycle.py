@@ -35,7 +35,7 @@ Upstream: TypeAlias = Any
 """A step's input: a `Group`, or the step before in `allow_failure`, which Prefect resolves to its group or error."""
 
 
-@task(name="choose datasets", **PLAN)
+@task(name="choose datasets", task_run_name="choose datasets", **PLAN)
 def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, ...]:
     """Return the names of the datasets that a run covers; none for a class whose datasets never move.
 
@@ -96,7 +96,7 @@ def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition], w
         return lifecycle.plan_dataset(stores, lifecycle.dataset_named(stores, dataset), now, transitions)
 
 
-@task(name="begin moves", **EFFECT)
+@task(name="begin moves", task_run_name="begin moves of {plan.dataset}", **EFFECT)
 def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[Group]:
     """Record the plan's moves in the ledger, and return them in groups for that many parallel `lanes`."""
     from tiering.lifecycle import api as lifecycle

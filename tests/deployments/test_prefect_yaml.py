@@ -97,6 +97,14 @@ def test_its_schedules_are_valid_and_named(entry: dict[str, Any]) -> None:
         assert "active" not in schedule
 
 
+@pytest.mark.parametrize("entrypoint", sorted({entry["entrypoint"] for entry in DEPLOYMENTS}))
+def test_a_flow_explains_itself_in_the_ui(entrypoint: str) -> None:
+    flow = flow_of({"entrypoint": entrypoint})
+    assert [name for name, field in flow.parameters.properties.items() if not field.get("description")] == []
+    assert flow.flow_run_name, "its runs would have random names"
+    assert "validate_parameters" in vars(flow) or not flow.parameters.properties, "it lacks @inherits_parameters"
+
+
 def test_names_and_slugs_are_used_once() -> None:
     slugs = [schedule["slug"] for entry in DEPLOYMENTS for schedule in entry["schedules"]]
     assert len(set(slugs)) == len(slugs)
