@@ -21,8 +21,7 @@ from prefect import allow_failure, flow, get_run_logger, runtime
 from prefect.futures import PrefectFuture, as_completed, wait
 from pydantic import AwareDatetime
 
-from flows.runs import conclude_run, inherits_parameters, name_run, owner
-from flows.runs import run_now as run_now
+from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
 from tasks import artifacts, lifecycle, report
 from tasks.lifecycle import Group, Problems, check, commit, copy, group_of, reusing_stores, seal, verify
 from tasks.logs import is_explained

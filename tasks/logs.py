@@ -8,13 +8,18 @@ from __future__ import annotations
 
 import logging
 
+from prefect.exceptions import FailedRun
+
 from tiering.errors import TieringError
 from tiering.lifecycle.plan.steps import StepFailed
+
+REPEATS = ("Task run failed with", "exited with unexpected exception")
+"""Parts of Prefect's lines that say no more than the line with the run's final state."""
 
 
 def shorten_errors() -> None:
     """Filter the loggers of flow runs and task runs in this process. Idempotent."""
-    for name in ("prefect.flow_runs", "prefect.task_runs"):
+    for name in ("prefect.engine", "prefect.flow_runs", "prefect.task_runs"):
         logging.getLogger(name).addFilter(_shorten)
 
 
@@ -22,6 +27,8 @@ def is_explained(error: object) -> bool:
     """Return whether an error's message is enough to act on."""
     if isinstance(error, StepFailed):
         error = error.__cause__
+    if isinstance(error, FailedRun):
+        return "result" in vars(error)  # from `flows.runs.failed`
     if isinstance(error, ExceptionGroup):
         return all(map(is_explained, error.exceptions))
     return isinstance(error, TieringError)
@@ -33,4 +40,4 @@ def _shorten(record: logging.LogRecord) -> bool:
     if not (record.exc_info and is_explained(record.exc_info[1])):
         return True
     record.exc_info = None
-    return not str(record.msg).startswith("Task run failed with")  # the line with the final state repeats it
+    return not any(words in str(record.msg) for words in REPEATS)

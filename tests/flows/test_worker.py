@@ -149,16 +149,17 @@ def test_a_deployment_of_one_class_never_runs_for_all(
         nulls = run(path, data_class=None, dataset=None, dry_run=None)
         client.request("PATCH", path, json={"parameters": {"dry_run": True}})
         missing = run(path)
-        client.request(
-            "PATCH", path, json={"job_variables": {"env": {}}}
-        )  # without our mark, as after `prefect deploy`
+        client.request("PATCH", path, json={"job_variables": {"env": {}}})  # no mark, as after `prefect deploy`
         empty = run(path, data_class="")
     finally:
         client.request("PATCH", path, json={key: found[key] for key in ("parameters", "job_variables")})
     for ended in (nulls, missing, empty):
-        assert (ended.name, ended.state_name) == ("expire market_data 2024-06-20 (dry run)", "Completed")
+        assert ended.name == "expire market_data 2024-06-20 (dry run)"
         assert ended.parameters["data_class"] == "market_data"
     assert states(world) == []
+    # Only market_bars is installed, so the runs have failed for the other datasets of the class, and say so plainly.
+    logs = client.request("POST", "/logs/filter", json={"logs": {"flow_run_id": {"any_": [str(nulls.id)]}}}).text
+    assert ("tiering install" in logs, "Traceback" in logs) == (True, False)
     archive = client.request("GET", "/deployments/name/archive/all").json()["id"]
     assert (
         run(f"/deployments/{archive}", data_class=None, dry_run=True).name == "archive everything 2024-06-20 (dry run)"
