@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from prefect.client.orchestration import SyncPrefectClient, get_client
 
+from deployments.runtime import backup_queue
 from tests.deployments.test_prefect_yaml import DEPLOYMENTS
 from tests.flows.world import PROJECT
 from tiering.embedded.processes import inherited_environment
@@ -53,6 +54,8 @@ def read_deployments(client: SyncPrefectClient) -> dict[str, Any]:
         for described in one["parameter_openapi_schema"]["properties"].values():
             if described["title"] in ("data_class", "dataset"):  # the choices, which only the policy file knows
                 described.get("anyOf", [described])[0].pop("enum", None)
+        if one["entrypoint"].startswith(backup_queue.FLOWS):  # only our own pool has their queue, and the file does not
+            del one["work_queue_name"], one["work_queue_id"]
         one["schedules"].sort(key=lambda schedule: schedule["slug"])  # those created together have no defined order
     return {f"{flows[one['flow_id']]}/{one['name']}": plain(one) for one in found}
 
