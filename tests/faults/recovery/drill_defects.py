@@ -260,12 +260,11 @@ def role_lost(p: Planting) -> None:
 
 
 def rows_lost(p: Planting) -> None:
-    """The primary had bars when it was described, and the backup has none."""
-    p.on_primary("CREATE TABLE public.bars_kept AS TABLE hot.market_bars")
-    p.on_primary(
-        "DELETE FROM hot.market_bars",
-        repair=("DROP TABLE public.bars_kept", "INSERT INTO hot.market_bars TABLE public.bars_kept"),
-    )
+    """The baseline says that every probe had a row on the primary, and the backup has no index bars."""
+    vault = vault_of(p.settings)
+    last = baseline.newest(vault)
+    p.drop(*p.keys(baseline.PREFIX))
+    baseline.keep(vault, replace(last, probe_rows=dict.fromkeys(last.probe_rows, 1)))
 
 
 def rows_never_counted(p: Planting) -> None:
@@ -421,7 +420,7 @@ DEFECTS: tuple[Defect, ...] = (
     Defect("lost index", _missing_thing("index hot.positions_by_symbol"), ("lost_index",)),
     Defect("lost collection", _missing_thing("collection chats"), ("lost_collection",), tier=2),
     Defect("lost role", role_lost, ("lost_role",), is_primary=True),
-    Defect("rows lost", rows_lost, ("failed_verification",), is_primary=True),
+    Defect("rows lost", rows_lost, ("failed_verification",)),
     Defect("rows never counted", rows_never_counted, ("failed_verification",)),
     Defect("heartbeat changed", chain_broken, ("broken_chain",), is_primary=True),
     Defect("heartbeats deleted", beats_deleted, ("broken_chain",), is_primary=True),
