@@ -65,6 +65,7 @@ automations:
         - prefect.flow-run.Late
         - prefect.flow-run.AwaitingConcurrencySlot
         - prefect.flow-run.AwaitingRetry
+        - prefect.flow-run.Skipped # by lateness.py, while the run is still Pending
         - prefect.flow-run.Cancelling
         - prefect.flow-run.Cancelled
         - prefect.flow-run.Crashed

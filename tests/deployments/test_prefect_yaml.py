@@ -195,4 +195,5 @@ def test_automations_expect_every_state_of_a_live_run() -> None:
     assert found.pop("crash-runs-without-heartbeat") == {"heartbeat"} | ends
     assert found.pop("crash-runs-that-never-beat") == {"heartbeat"} | ends
     waits = {"Pending", "Submitting", "Scheduled", "Late", "AwaitingConcurrencySlot", "AwaitingRetry"}
-    assert found == {"start-abandoned-runs-again": waits | {"Running", "Cancelling", "Cancelled", "Crashed", "Failed"}}
+    leaves = {"Running", "Skipped", "Cancelling", "Cancelled", "Crashed", "Failed"}
+    assert found == {"start-abandoned-runs-again": waits | leaves}
