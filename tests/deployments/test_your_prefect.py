@@ -383,7 +383,7 @@ def test_up_uses_the_server_and_starts_no_database_for_it(shared, fresh_settings
     try:
         done = shared.tiering(project, "up", **stores)
         assert done["ui"] == shared.client["PREFECT_API_URL"].removesuffix("/api")
-        assert earlier.state.processes().keys() == {bringup.WORKER, bringup.FORK_SERVER}
+        assert earlier.state.processes().keys() == {*bringup.WORKERS, bringup.FORK_SERVER}
         lines = [line for line in (project / ".env").read_text().splitlines() if line.startswith("PREFECT_")]
         assert [line for line in lines if "_SERVER_" not in line and "HEARTBEAT" not in line] == [
             f"PREFECT_API_URL={shared.client['PREFECT_API_URL']}"

@@ -92,7 +92,8 @@ def test_up_suggests_test_data_only_while_there_is_no_data(site, monkeypatch):
     site.ok("install")
     assert first_commands()[0] == "tiering install && tiering seed"
     (site.directory / "bars.csv").write_text("date,symbol,open,high,low,close,volume\n2024-01-02,SPX,1,1,1,1,1\n")
-    site.ok("load", "bars.csv", "--dataset", "index_bars")
+    constants = ["--set", "market=US", "--set", "timeframe=1d", "--set", "source=test"]
+    site.ok("load", "bars.csv", "--dataset", "index_bars", *constants)
     assert first_commands()[0] == "tiering install"
 
 
