@@ -161,8 +161,8 @@ class CrashSite(Installation):
         assert proven() > before, f"{name} took no backup"
 
     def wait_until_idle(self) -> None:
-        types = ["SCHEDULED", *UNFINISHED]
-        self.wait_until(lambda: not read_runs(self.api, self.api.read_ours(), types), "all runs to end")
+        """Wait until no run is in progress. A schedule that POLICY does not switch off may have runs in the future."""
+        self.wait_until(lambda: not read_runs(self.api, self.api.read_ours(), UNFINISHED), "all runs to end")
 
     def cut_power(self) -> None:
         """Kill the stack's recorded processes and their descendants. All are frozen first, so that none reacts."""
