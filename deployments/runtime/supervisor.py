@@ -90,8 +90,8 @@ class Supervisor:
         stack = open_expected(self._directory)
         if stack.state.is_locked():
             return []
-        paused = stack.state.paused()
-        down = [name for name, process in read_status(stack).items() if process is None and name not in paused]
+        wanted = {*stack.servers(), *stack.state.expected()}.difference(stack.state.paused())
+        down = [name for name, process in read_status(stack).items() if process is None and name in wanted]
         return [] if down and stack.state.is_locked() else down
 
     def _plan_restart(self, down: list[str]) -> list[list[str]]:
