@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime
-from types import ModuleType
 
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -24,6 +23,7 @@ from tiering.lifecycle.work import Work, retrying
 from tiering.model import Dataset, Form, Tier, Unit
 from tiering.onboarding import untier_documents, untier_tables
 from tiering.onboarding.stores import ledger
+from tiering.onboarding.untier_effects import UntierEffects
 from tiering.policy.spans import EARLIEST, LATEST, overlaps
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.kept import kept_ranges, set_kept
@@ -34,7 +34,10 @@ from tiering.stores.ledger.validations import forget_results
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
-EFFECTS: dict[Form, ModuleType] = {Form.TABLE: untier_tables, Form.DOCUMENTS: untier_documents}
+EFFECTS: dict[Form, UntierEffects] = {
+    Form.TABLE: untier_tables.TableUntier(),
+    Form.DOCUMENTS: untier_documents.DocumentUntier(),
+}
 SEALED = "sealed"
 
 _patiently = retrying(errors.LeaseHeld, errors.CommitConflict, attempts=30, pause=0.1)

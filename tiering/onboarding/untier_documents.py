@@ -18,45 +18,59 @@ from tiering.lifecycle.work import Work
 from tiering.model import Dataset, State, Tier, Transition, Unit
 from tiering.onboarding.plan.verify import require_returned
 from tiering.onboarding.stores.journal import Journal, forget_journal
+from tiering.onboarding.untier_effects import UntierEffects
 from tiering.stores.bson.batches import hash_batches
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 from tiering.stores.opening import Stores
 
 
-def has_unretired_source(stores: Stores, dataset: Dataset, unit: Unit) -> bool:
-    """Return whether a committed move has yet to remove the unit's source documents."""
-    return any(m.details.has_unretired_source for m in stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin))
+class DocumentUntier(UntierEffects):
+    """Brings a collection's unit back in batches."""
 
+    def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+        """Return whether a committed move has yet to remove the unit's source documents."""
+        return any(
+            m.details.has_unretired_source for m in stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
+        )
 
-def prepare(stores: Stores, dataset: Dataset) -> None:
-    """Require that MongoDB will keep old documents."""
-    for index in stores.hot_documents.indexes(dataset.hot_collection):
-        if "expireAfterSeconds" in index:
-            cause = f"its TTL index {index['name']} could delete the documents that return"
-            raise errors.SchemaMismatch("untier into", dataset.hot_collection, cause, "Drop the index first.")
+    def prepare(self, stores: Stores, dataset: Dataset) -> None:
+        """Require that MongoDB will keep old documents."""
+        for index in stores.hot_documents.indexes(dataset.hot_collection):
+            if "expireAfterSeconds" in index:
+                cause = f"its TTL index {index['name']} could delete the documents that return"
+                raise errors.SchemaMismatch("untier into", dataset.hot_collection, cause, "Drop the index first.")
 
+    @contextmanager
+    def copied(self, work: Work, connection: Connection, old: UnitRecord) -> Iterator[None]:
+        """Insert the unit's documents, and then run the body.
 
-@contextmanager
-def copied(work: Work, connection: Connection, old: UnitRecord) -> Iterator[None]:
-    """Insert the unit's documents, and then run the body.
+        Raises:
+            FingerprintMismatch, CorruptCopy: the lake file does not match the ledger. Nothing was changed.
+            AlreadyExists: a unique index refuses a document. The unit keeps its copy.
+        """
+        stores, dataset = work.stores, work.dataset
+        if old.tier is Tier.COLD and old.fingerprint:
+            found = hash_batches(documents.file_batches(stores, dataset, old))
+            require_returned(old.unit, old.row_count, old.fingerprint, found)
+        journal = Journal(stores.hot_documents, dataset.hot_collection, old.unit, _history(work))
+        for batch in documents.warm_of(work).read(old.unit):  # in a cold unit, those that changed during the export
+            journal.insert_once(batch)
+        if old.tier is Tier.COLD:
+            gone = {entry.key for entry in list_superseded(connection, dataset.name, old.unit.begin)}
+            for batch in documents.file_batches(stores, dataset, old):
+                journal.insert_once(documents.unseen(batch, gone))
+        yield
 
-    Raises:
-        FingerprintMismatch, CorruptCopy: the lake file does not match the ledger. Nothing was changed.
-        AlreadyExists: a unique index refuses a document. The unit keeps its copy.
-    """
-    stores, dataset = work.stores, work.dataset
-    if old.tier is Tier.COLD and old.fingerprint:
-        found = hash_batches(documents.file_batches(stores, dataset, old))
-        require_returned(old.unit, old.row_count, old.fingerprint, found)
-    journal = Journal(stores.hot_documents, dataset.hot_collection, old.unit, _history(work))
-    for batch in documents.warm_of(work).read(old.unit):  # in a cold unit, those that changed during the export
-        journal.insert_once(batch)
-    if old.tier is Tier.COLD:
-        gone = {entry.key for entry in list_superseded(connection, dataset.name, old.unit.begin)}
-        for batch in documents.file_batches(stores, dataset, old):
-            journal.insert_once(documents.unseen(batch, gone))
-    yield
+    def retire(self, work: Work, connection: Connection, old: UnitRecord) -> None:
+        """Hand the unit's warm documents to the sweep."""
+        clear_superseded(connection, old.unit)
+        trash_warm(work, connection)
+
+    def finish(self, stores: Stores, dataset: Dataset, unit: Unit) -> str:
+        """Forget the unit's journal. No document is left behind, so there is no problem to return."""
+        forget_journal(stores.hot_documents, unit)
+        return ""
 
 
 def _history(work: Work) -> int:
@@ -65,18 +79,6 @@ def _history(work: Work) -> int:
     return max((m.move_id for m in moves if m.transition in (Transition.HOT_TO_WARM, Transition.MERGE)), default=0)
 
 
-def retire(work: Work, connection: Connection, old: UnitRecord) -> None:
-    """Hand the unit's warm documents to the sweep."""
-    clear_superseded(connection, old.unit)
-    trash_warm(work, connection)
-
-
 def trash_warm(work: Work, connection: Connection) -> None:
     """Record the unit's range of the warm collection as trash. Readers ignore it while the unit is hot."""
     work.trash(connection, "documents", trash_location(documents.warm_of(work), "warm", work.unit))
-
-
-def finish(stores: Stores, dataset: Dataset, unit: Unit) -> str:
-    """Forget the unit's journal. No document is left behind, so there is no problem to return."""
-    forget_journal(stores.hot_documents, unit)
-    return ""

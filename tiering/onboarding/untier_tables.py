@@ -20,6 +20,7 @@ from tiering.lifecycle.work import Work
 from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.onboarding.plan.verify import require_returned
 from tiering.onboarding.stores import ledger
+from tiering.onboarding.untier_effects import UntierEffects
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
@@ -51,49 +52,64 @@ def find_sealed(stores: Stores, dataset: Dataset, unit: Unit) -> str:
     return found.name if found else ""
 
 
-def has_unretired_source(stores: Stores, dataset: Dataset, unit: Unit) -> bool:
-    """Return whether a committed move has yet to trash the unit's sealed table."""
-    if stores.is_one_database or not (table := find_sealed(stores, dataset, unit)):
-        return False
-    moves = stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
-    return any(move.source == table and not move.details.undone_generation for move in moves)
+class TableUntier(UntierEffects):
+    """Brings a table's unit back through its sealed table."""
 
+    def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+        """Return whether a committed move has yet to trash the unit's sealed table."""
+        if stores.is_one_database or not (table := find_sealed(stores, dataset, unit)):
+            return False
+        moves = stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
+        return any(move.source == table and not move.details.undone_generation for move in moves)
 
-def prepare(stores: Stores, dataset: Dataset) -> None:
-    """Apply the application's latest migration to our tables."""
-    follow(stores, dataset)
+    def prepare(self, stores: Stores, dataset: Dataset) -> None:
+        """Apply the application's latest migration to our tables."""
+        follow(stores, dataset)
 
+    @contextmanager
+    def copied(self, work: Work, connection: Connection, old: UnitRecord) -> Iterator[None]:
+        """Load and verify the unit, run the body, and only then take the locks that make the copy its sealed table.
 
-@contextmanager
-def copied(work: Work, connection: Connection, old: UnitRecord) -> Iterator[None]:
-    """Load and verify the unit, run the body, and only then take the locks that make the copy its sealed table.
+        Raises:
+            FingerprintMismatch, CorruptCopy: the copy does not match the ledger. Nothing was changed.
+        """
+        stores, dataset, columns = work.stores, work.dataset, work.stored_columns()
+        parent, stage = tables.sealed_parent(dataset.name), tables.stage_table(old.unit, "back")
+        with in_hot(work, connection) as hot:
+            tables.drop(hot, stage)
+            tables.create_like(hot, stage, parent, old.unit, dataset)
+            (_load_cold if old.tier is Tier.COLD else _load_warm)(work, hot, old, stage, columns)
+            if earlier := tables.find(hot, dataset, parent, old.unit):  # of a killed run; readers prefer its rows
+                tables.lock(hot, earlier.name, "SHARE")
+                overlay = "DELETE FROM {0} s USING {1} e WHERE {2}; INSERT INTO {0} ({3}) SELECT {3} FROM {1}"
+                listed = names([column.name for column in columns])
+                execute_format(hot, overlay, stage, earlier.name, same_key(dataset, "s", "e"), listed)
+            sealed.add_key(hot, stage, dataset.key)
+            tables.fence(hot, stage)
+            yield
+            if not stores.is_one_database:  # or a run would take the sealed table for the source of one of those moves
+                with stores.warm.transaction("untier", old.unit.name) as separate:
+                    ledger.end_history(separate, old.unit)
+            lock_briefly(hot, parent)
+            if earlier:
+                tables.drop(hot, earlier.name)
+            table = tables.hot_partition(replace(old.unit, generation=1))
+            tables.rename(hot, stage, table)
+            tables.attach(hot, parent, table, old.unit, dataset)
 
-    Raises:
-        FingerprintMismatch, CorruptCopy: the copy does not match the ledger. Nothing was changed.
-    """
-    stores, dataset, columns = work.stores, work.dataset, work.stored_columns()
-    parent, stage = tables.sealed_parent(dataset.name), tables.stage_table(old.unit, "back")
-    with in_hot(work, connection) as hot:
-        tables.drop(hot, stage)
-        tables.create_like(hot, stage, parent, old.unit, dataset)
-        (_load_cold if old.tier is Tier.COLD else _load_warm)(work, hot, old, stage, columns)
-        if earlier := tables.find(hot, dataset, parent, old.unit):  # of a killed run; readers prefer its rows
-            tables.lock(hot, earlier.name, "SHARE")
-            overlay = "DELETE FROM {0} s USING {1} e WHERE {2}; INSERT INTO {0} ({3}) SELECT {3} FROM {1}"
-            listed = names([column.name for column in columns])
-            execute_format(hot, overlay, stage, earlier.name, same_key(dataset, "s", "e"), listed)
-        sealed.add_key(hot, stage, dataset.key)
-        tables.fence(hot, stage)
-        yield
-        if not stores.is_one_database:  # or a run would take the sealed table for the source of one of those moves
-            with stores.warm.transaction("untier", old.unit.name) as separate:
-                ledger.end_history(separate, old.unit)
-        lock_briefly(hot, parent)
-        if earlier:
-            tables.drop(hot, earlier.name)
-        table = tables.hot_partition(replace(old.unit, generation=1))
-        tables.rename(hot, stage, table)
-        tables.attach(hot, parent, table, old.unit, dataset)
+    def retire(self, work: Work, connection: Connection, old: UnitRecord) -> None:
+        """Move the unit's warm table to the trash."""
+        if old.tier is Tier.WARM:
+            work.trash_partition(connection, old, "warm")
+
+    def finish(self, stores: Stores, dataset: Dataset, unit: Unit) -> str:
+        """Hand the sealed rows to the application's table. Return why some of them stay, if any do."""
+        if not (table := find_sealed(stores, dataset, unit)):
+            return ""
+        with stores.hot.transaction("inspect", dataset.name) as connection:
+            is_by_rows = moves_by_rows(connection, dataset)
+            advance_sequences(connection, dataset.hot_table, table)  # they start anew in a table that was created again
+        return (give_back(stores, dataset, table) if is_by_rows else reattach(stores, dataset, unit, table)).problem
 
 
 def _load_cold(work: Work, hot: Connection, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
@@ -117,22 +133,6 @@ def _load_warm(work: Work, hot: Connection, old: UnitRecord, stage: str, columns
         expected = pghash.fingerprint(warm, rows, columns, key)
         warm.rollback()
     require_returned(old.unit, old.row_count, expected, pghash.fingerprint(hot, identifier(stage), columns, key))
-
-
-def retire(work: Work, connection: Connection, old: UnitRecord) -> None:
-    """Move the unit's warm table to the trash."""
-    if old.tier is Tier.WARM:
-        work.trash_partition(connection, old, "warm")
-
-
-def finish(stores: Stores, dataset: Dataset, unit: Unit) -> str:
-    """Hand the sealed rows to the application's table. Return why some of them stay, if any do."""
-    if not (table := find_sealed(stores, dataset, unit)):
-        return ""
-    with stores.hot.transaction("inspect", dataset.name) as connection:
-        is_by_rows = moves_by_rows(connection, dataset)
-        advance_sequences(connection, dataset.hot_table, table)  # they start anew in a table that was created again
-    return (give_back(stores, dataset, table) if is_by_rows else reattach(stores, dataset, unit, table)).problem
 
 
 def _count(connection: Connection, table: str) -> int:
