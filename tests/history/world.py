@@ -52,6 +52,9 @@ datasets:
 UPDATED_DAY = 1000
 """Every row has this day in `updated_at`, which is the time column after a mistaken edit of the policy."""
 
+OTHER_KEYS = {"id": ["person"], "person, ts": ["ts"], "ts, _id": ["ts", "person", "_id"]}
+"""What a mistaken edit makes of each key."""
+
 COLUMNS = "ts timestamptz, updated_at timestamptz, note text NOT NULL"
 CREATE_TABLE = f"""
 CREATE SCHEMA hot;
@@ -216,7 +219,7 @@ class World(ABC):
             definition["time_column"] = "updated_at"
             definition["key"] = ["updated_at" if column == "ts" else column for column in definition["key"]]
         else:
-            definition["key"] = ["person"] if definition["key"] == ["id"] else ["ts"]
+            definition["key"] = OTHER_KEYS[", ".join(definition["key"])]
         policy["datasets"][name] = definition
         try:
             self.disconnect()
