@@ -19,16 +19,16 @@ from pathlib import Path
 import yaml
 
 from deployments import definitions, merge
-from deployments.changes import CHANGED, CONFLICT, CREATED, Change, Plan, Survey
+from deployments.changes import CHANGED, CONFLICT, CREATED, DeployPlan, ServerChange, ServerSurvey
 from deployments.derive import derive
-from deployments.ownership import Installation, choose_pool
+from deployments.ownership import InstallationIdentity, choose_pool
 from deployments.runs import reconcile
 from tiering import errors
 from tiering.context import load_policies
-from tiering.embedded.processes import Command, inherited_environment, run_tool
+from tiering.embedded.processes import ServerCommand, inherited_environment, run_tool
 from tiering.launch import command_of
 from tiering.model.text import one_line
-from tiering.prefect_api import BLOCK, TAG, Entry, Server, is_reference, read_mark
+from tiering.prefect_api import BLOCK, TAG, Entry, PrefectServer, is_reference, read_mark
 from tiering.settings import (
     configured_policies,
     is_plain_setting,
@@ -39,24 +39,24 @@ from tiering.settings import (
 
 
 @dataclass(frozen=True)
-class Deployed:
+class DeployResult:
     """The result of a deploy. `notes` say what is left to do; `edits` are the changes that keep a person's value."""
 
     pool: str
-    changes: list[Change]
+    changes: list[ServerChange]
     notes: list[str]
-    edits: list[Change] = field(default_factory=list)
+    edits: list[ServerChange] = field(default_factory=list)
 
 
 def deploy(
-    server: Server,
+    server: PrefectServer,
     pool: str | None = None,
     *,
     dry_run: bool = False,
     take_over: bool = False,
     forward: bool = False,
     reset: Sequence[str] = (),
-) -> Deployed:
+) -> DeployResult:
     """Deploy the project in the working directory to a server that has passed its `check`.
 
     Args:
@@ -66,10 +66,10 @@ def deploy(
         reset: names or patterns of the deployments whose parameters and schedules return to the policy's.
 
     Raises:
-        AlreadyExists: as `Plan.require_possible`; nothing has been changed.
+        AlreadyExists: as `DeployPlan.require_possible`; nothing has been changed.
     """
     zoneinfo.reset_tzpath(())  # as in `runtime.prefect_settings.SERVER_TUNING`
-    project, (lines, exported), found = Path.cwd(), read_variables(), Survey(server)
+    project, (lines, exported), found = Path.cwd(), read_variables(), ServerSurvey(server)
     settings = lines | exported
     default = choose_pool(found.pools.values(), found.deployments.values(), if_unused=not forward)
     pool = pool or settings.get("TIERING_PREFECT_POOL") or default
@@ -81,7 +81,9 @@ def deploy(
     document = derived.document | {
         "deployments": [resolve_names(one, server) for one in derived.document["deployments"]]
     }
-    plan = Plan(found, Installation(str(project), lake_of(settings)), pool, document, variables, choices(), reset)
+    plan = DeployPlan(
+        found, InstallationIdentity(str(project), lake_of(settings)), pool, document, variables, choices(), reset
+    )
     plan.require_possible(take_over)
 
     is_plain = definitions.is_plain(document)
@@ -90,7 +92,7 @@ def deploy(
         plan.deployment_changes()
         if is_plain
         else [
-            Change("deployment", name, CHANGED if name in plan.ours else CREATED, "by `prefect deploy`")
+            ServerChange("deployment", name, CHANGED if name in plan.ours else CREATED, "by `prefect deploy`")
             for name in plan.entries
         ]
     )
@@ -109,10 +111,10 @@ def deploy(
         name = edits[0].name.rpartition(" ")[0]
         notes.append(f"To discard what was set in Prefect: `tiering deploy --reset {name}`, or --reset '*' for all.")
     changes = [*pools, *deployments, *edits, *plan.kept(), *rest, *automations]
-    return Deployed(pool, changes, [*derived.notes, *notes], edits)
+    return DeployResult(pool, changes, [*derived.notes, *notes], edits)
 
 
-def send(server: Server, changes: Iterable[Change]) -> None:
+def send(server: PrefectServer, changes: Iterable[ServerChange]) -> None:
     """Make the changes, in order."""
     for change in changes:
         for method, path, body in change.requests:
@@ -125,13 +127,13 @@ def send(server: Server, changes: Iterable[Change]) -> None:
                     raise type(exc)(f"deploy the {change.kind}", change.name, exc.cause, exc.hint) from None
 
 
-def deploy_with_prefect(plan: Plan) -> None:
+def deploy_with_prefect(plan: DeployPlan) -> None:
     """Run `prefect deploy` on a copy of the document that keeps pauses, users' edits and references to blocks."""
     server, entries = plan.found.server, []
     for name, defined in plan.entries.items():
         entry = defined | {"parameters": plan.merged[name].parameters, "schedules": plan.merged[name].schedules}
         if found := plan.ours.get(name):
-            send(server, [Change("deployment", name, CHANGED, "", plan.schedule_updates(name))])
+            send(server, [ServerChange("deployment", name, CHANGED, "", plan.schedule_updates(name))])
             slugs, path = plan.our_schedules(name), f"/deployments/{found['id']}/schedules"
             pairs = definitions.match_schedules(found, entry["schedules"], slugs)
             adopted = {there["id"]: one["slug"] for one, there, _ in pairs if there}
@@ -149,7 +151,7 @@ def deploy_with_prefect(plan: Plan) -> None:
         file.write_text(yaml.safe_dump(plan.document | {"deployments": entries}), encoding="utf-8")
         command = command_of("prefect", "--no-prompt", "deploy", "--all", "--prefect-file", str(file))
         environment = inherited_environment() | dict(server.variables)
-        run_tool(Command("prefect deploy", command, file.with_suffix(".log"), environment, plan.project))
+        run_tool(ServerCommand("prefect deploy", command, file.with_suffix(".log"), environment, plan.project))
     for name, entry in plan.entries.items():
         if stored := server.find("/deployments/name", name):
             variables = definitions.reveal_blocks(stored["job_variables"])
@@ -160,7 +162,7 @@ def deploy_with_prefect(plan: Plan) -> None:
             server.request("PATCH", f"/deployments/{stored['id']}", {"job_variables": variables} | form)
 
 
-def resolve_names(entry: Entry, server: Server) -> Entry:
+def resolve_names(entry: Entry, server: PrefectServer) -> Entry:
     """Fill in the templates in an entry's name, entrypoint and pool, which must be known before anything is changed.
 
     Raises:

@@ -18,7 +18,7 @@ from deployments.external import (
     BACKUP_WORKER,
     UI_PATH,
     UI_URL,
-    Target,
+    WorkerTarget,
     apply_options,
     find_external,
     remove_ours,
@@ -36,7 +36,7 @@ from tiering.backup.migration import back_up_migrated
 from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
 from tiering.embedded.ports import keep_port
 from tiering.embedded.processes import (
-    Command,
+    ServerCommand,
     find_descendants,
     inherited_environment,
     is_listening,
@@ -51,7 +51,7 @@ from tiering.embedded.scratch.directories import configured_parent, remove_aband
 from tiering.embedded.stack import Report, ignore_report
 from tiering.errors import PolicyError
 from tiering.policy.backups import parse_strategy
-from tiering.prefect_api import URL, Server, ui_address
+from tiering.prefect_api import URL, PrefectServer, ui_address
 from tiering.settings import configured_policies, load_prefect_server, read_policies, read_variables
 
 PROJECT = Path(launch.PROJECT)
@@ -96,7 +96,7 @@ STOP_SECONDS_MAX = 15.0
 
 
 @dataclass(frozen=True)
-class Timings:
+class StartupTimings:
     """The duration of each phase of `up`, in seconds."""
 
     stack_s: float
@@ -105,7 +105,7 @@ class Timings:
     worker_s: float
 
 
-def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarded: bool = True) -> Timings:
+def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarded: bool = True) -> StartupTimings:
     """Start whatever is not running, apply the deployments, and write `.env` in the project.
 
     Flows run in `project`, the directory with prefect.yaml. With `guarded`, the background services start too. If
@@ -119,7 +119,7 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
         return _up(stack_dir, project, report, guarded)
 
 
-def _up(stack_dir: Path, project: Path, report: Report, guarded: bool) -> Timings:
+def _up(stack_dir: Path, project: Path, report: Report, guarded: bool) -> StartupTimings:
     marks = [time.monotonic()]
     unused = find_unused_services(stack_dir, project)
     given = find_given_services(stack_dir, project / ".env") - unused
@@ -167,7 +167,7 @@ def _up(stack_dir: Path, project: Path, report: Report, guarded: bool) -> Timing
     servers = set(own_services(given, has_prefect=external is None)) - unused
     stack.state.record_expected([*servers, *([] if external else [SERVER]), FORK_SERVER, *workers])
     marks.append(time.monotonic())
-    return Timings(*(round(end - begin, 1) for begin, end in zip(marks, marks[1:], strict=False)))
+    return StartupTimings(*(round(end - begin, 1) for begin, end in zip(marks, marks[1:], strict=False)))
 
 
 def down(stack_dir: Path, report: Report = ignore_report) -> None:
@@ -245,23 +245,25 @@ def _login(stack: Stack) -> str:
     return f"prefect:{stack.state.secret('prefect')}"
 
 
-def _choose_target(stack: Stack, project: Path, external: Server | None, report: Report) -> Target:
+def _choose_target(stack: Stack, project: Path, external: PrefectServer | None, report: Report) -> WorkerTarget:
     """Choose the server and pool, and stop the processes that an earlier `up` started for others."""
     lines, exported = read_variables(project / ".env")
     pool = (lines | exported).get("TIERING_PREFECT_POOL")
     if external:
-        target = Target(external.address, pool or choose_pool(external.read_all("work_pools"), external.read_ours()))
+        target = WorkerTarget(
+            external.address, pool or choose_pool(external.read_all("work_pools"), external.read_ours())
+        )
     else:
-        target = Target("", pool or DEFAULT_POOL)
+        target = WorkerTarget("", pool or DEFAULT_POOL)
         if URL not in lines | exported and (other := load_prefect_server(project / ".env")):
             report(SERVER, f"not using {other.address} of Prefect's profile: to do so, set {URL} to it")
-    if target != Target.read(stack.directory):
+    if target != WorkerTarget.read(stack.directory):
         _stop(stack, (*WORKERS, FORK_SERVER, *([SERVER] if external else [])), report)
         target.write(stack.directory)
     return target
 
 
-def _adopt_server(stack: Stack, project: Path, external: Server, report: Report) -> dict[str, str]:
+def _adopt_server(stack: Stack, project: Path, external: PrefectServer, report: Report) -> dict[str, str]:
     """Remove the embedded server from `.env`; return the lines to add. The user's own lines stay as they are."""
     remove_ours(project / ".env", stack.directory)
     report(SERVER, f"not started: using {external.address}")
@@ -273,7 +275,7 @@ def _adopt_server(stack: Stack, project: Path, external: Server, report: Report)
 
 def _monitor_login(stack: Stack) -> dict[str, str]:
     """Return the variable that gives the monitor the embedded server's login. Otherwise, `.env` has one."""
-    return {} if Target.read(stack.directory).address else {"TIERING_MONITOR_LOGIN": _login(stack)}
+    return {} if WorkerTarget.read(stack.directory).address else {"TIERING_MONITOR_LOGIN": _login(stack)}
 
 
 def _child_environment(stack: Stack, project: Path) -> dict[str, str]:
@@ -343,7 +345,7 @@ def _apply(stack: Stack, project: Path, report: Report, options: Collection[str]
     report("deployments", "applying")
     command = launch.command_of("deployments.apply", str(project), *options)
     environment = _child_environment(stack, project)
-    output = run_tool(Command("deployments", command, _log(stack, "deployments"), environment, project))
+    output = run_tool(ServerCommand("deployments", command, _log(stack, "deployments"), environment, project))
     for line in output.strip().splitlines():  # the user's edits, what is not deployed, and the number of changes
         report("deployments", line)
 
@@ -353,7 +355,7 @@ def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: b
         report(name, "already up")
         return
     report(name, "starting")
-    options = ["--pool", Target.read(stack.directory).pool, "--name", worker_name(stack.state, name)]
+    options = ["--pool", WorkerTarget.read(stack.directory).pool, "--name", worker_name(stack.state, name)]
     variables = {"TIERING_MONITOR_URL": monitor_url(stack.directory), **_monitor_login(stack)} if has_monitor else {}
     if name == BACKUP_WORKER:
         options += backup_queue.WORKER_OPTIONS
@@ -392,7 +394,7 @@ def _log(stack: Stack, name: str) -> Path:
 def _spawn(stack: Stack, name: str, module: list[str], directory: Path, environment: dict[str, str]) -> None:
     # Not through `sh &`: that sets SIGINT to be ignored, and Prefect then ignores SIGTERM too.
     variables = _child_environment(stack, directory) | environment
-    command = Command(name, launch.command_of(*module), _log(stack, name), variables, directory)
+    command = ServerCommand(name, launch.command_of(*module), _log(stack, name), variables, directory)
     spawn(command, partial(stack.state.record_process, name))
 
 
@@ -427,7 +429,7 @@ def _stop(stack: Stack, names: Iterable[str], report: Report) -> None:
 
 def ui_url(stack_dir: Path) -> str:
     """Return the URL of the Prefect UI."""
-    if address := Target.read(stack_dir).address:
+    if address := WorkerTarget.read(stack_dir).address:
         return ui_address(address)
     return f"http://{HOST}:{_server_port(Stack(stack_dir))}"
 

@@ -24,13 +24,13 @@ from deployments import automations, definitions, merge, ownership
 from deployments.definitions import Request
 from deployments.edits import CHECKSUMS, checksum_of, key_of
 from deployments.merge import MergedDeployment
-from deployments.ownership import Installation
+from deployments.ownership import InstallationIdentity
 from deployments.runs import read_runs
 from deployments.runtime import backup_queue
 from tiering import errors
 from tiering.launch import PROJECT, command_of
 from tiering.policy.reader import read_yaml
-from tiering.prefect_api import TAG, UNFINISHED, Entry, Server, read_mark
+from tiering.prefect_api import TAG, UNFINISHED, Entry, PrefectServer, read_mark
 from tiering.settings import read_text
 
 CREATED, CHANGED, REMOVED, UNCHANGED, LEFT = "created", "changed", "removed", "unchanged", "left"
@@ -44,7 +44,7 @@ COMMAND = shlex.join(command_of(ownership.ENGINE))
 
 
 @dataclass(frozen=True)
-class Change:
+class ServerChange:
     """What happens to one pool, deployment, parameter, schedule, concurrency limit or automation."""
 
     kind: str
@@ -93,10 +93,10 @@ def released_checksums() -> dict[str, list[str]]:
     return found
 
 
-class Survey:
+class ServerSurvey:
     """What is on the server, read once."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: PrefectServer) -> None:
         self.server = server
         self.pools = {pool["name"]: pool for pool in server.read_all("work_pools")}
         self.our_pools = {name for name, pool in self.pools.items() if ownership.is_our_pool(pool)}
@@ -116,7 +116,7 @@ class Survey:
 
 
 @dataclass
-class Plan:
+class DeployPlan:
     """A project's definitions beside the server's state.
 
     Attributes:
@@ -126,8 +126,8 @@ class Plan:
         reset: patterns of the deployments whose edits in Prefect are discarded.
     """
 
-    found: Survey
-    installation: Installation
+    found: ServerSurvey
+    installation: InstallationIdentity
     pool: str
     document: Entry
     variables: dict[str, str]
@@ -280,7 +280,7 @@ class Plan:
                     cause = f"the schedule {schedule['slug']} of {name} is invalid: {exc.errors()[0]['msg']}"
                     raise errors.SettingsError(*where, cause, "Correct prefect.yaml.") from exc
 
-    def pool_changes(self) -> list[Change]:
+    def pool_changes(self) -> list[ServerChange]:
         """Create the pool, or update the command and directory of one that we created.
 
         With our command, a run dies with its worker, and Prefect skips a Python process that only resolves the working
@@ -290,7 +290,9 @@ class Plan:
         for name in sorted({entry["work_pool"]["name"] for entry in self.entries.values()}):
             found = self.found.pools.get(name)
             if found and name not in self.found.our_pools:
-                changes.append(Change("work pool", name, LEFT, f"not ours: used as it is, of type {found['type']}"))
+                changes.append(
+                    ServerChange("work pool", name, LEFT, f"not ours: used as it is, of type {found['type']}")
+                )
                 continue
             template = copy.deepcopy(
                 found["base_job_template"] if found else ProcessWorker.get_default_base_job_template()
@@ -302,19 +304,21 @@ class Plan:
             body: Entry = {"base_job_template": template}
             if not found:
                 body |= {"name": name, "type": "process", "description": ownership.POOL_DESCRIPTION}
-                changes.append(Change("work pool", name, CREATED, "of type process", [("POST", "/work_pools/", body)]))
+                changes.append(
+                    ServerChange("work pool", name, CREATED, "of type process", [("POST", "/work_pools/", body)])
+                )
             elif template != found["base_job_template"]:
                 update: Request = ("PATCH", f"/work_pools/{quote(name)}", body)
-                changes.append(Change("work pool", name, CHANGED, "command and directory", [update]))
+                changes.append(ServerChange("work pool", name, CHANGED, "command and directory", [update]))
             else:
-                changes.append(Change("work pool", name, UNCHANGED))
+                changes.append(ServerChange("work pool", name, UNCHANGED))
             queues = f"/work_pools/{quote(name)}/queues"
             if not (found and self.found.server.find(queues, backup_queue.QUEUE)):
                 create: Request = ("POST", queues, {"name": backup_queue.QUEUE, "priority": 1})
-                changes.append(Change("work queue", f"{name} {backup_queue.QUEUE}", CREATED, "", [create]))
+                changes.append(ServerChange("work queue", f"{name} {backup_queue.QUEUE}", CREATED, "", [create]))
         return changes
 
-    def deployment_changes(self) -> list[Change]:
+    def deployment_changes(self) -> list[ServerChange]:
         """Create and update the deployments of a plain document. A new one's body lacks the id of its flow."""
         version = asyncio.run(get_inferred_version_info())  # the commit, if the project is a Git repository
         changes = []
@@ -331,7 +335,7 @@ class Plan:
                     for one in merged.schedules
                 ]
                 body = wanted | {"name": entry["name"], "schedules": schedules}
-                changes.append(Change("deployment", name, CREATED, "", [("POST", "/deployments/", body)]))
+                changes.append(ServerChange("deployment", name, CREATED, "", [("POST", "/deployments/", body)]))
                 continue
             # The schedules go first, because the deployment's mark records which of them are ours.
             requests = definitions.schedule_requests(found, merged.schedules, self.our_schedules(name))
@@ -339,18 +343,18 @@ class Plan:
             fields = definitions.differences(found, wanted)
             detail = ", ".join([*fields, *(["schedules"] if requests else [])])
             requests += [("PATCH", f"/deployments/{found['id']}", wanted)] if fields else []
-            changes.append(Change("deployment", name, CHANGED if requests else UNCHANGED, detail, requests))
+            changes.append(ServerChange("deployment", name, CHANGED if requests else UNCHANGED, detail, requests))
         return changes
 
-    def kept_edits(self) -> list[Change]:
+    def kept_edits(self) -> list[ServerChange]:
         """List the parameters and schedules that somebody has edited or deleted in our deployments."""
         return [
-            Change(edit.kind, f"{name} {edit.name}", CONFLICT if edit.is_conflict else LEFT, edit.detail)
+            ServerChange(edit.kind, f"{name} {edit.name}", CONFLICT if edit.is_conflict else LEFT, edit.detail)
             for name, merged in self.merged.items()
             for edit in merged.edits
         ]
 
-    def kept(self) -> list[Change]:
+    def kept(self) -> list[ServerChange]:
         """List what somebody has paused or added in our deployments."""
         changes = []
         for name, merged in self.merged.items():
@@ -360,12 +364,14 @@ class Plan:
                 paused = [one["slug"] for one, _, is_on in pairs if not is_on and one.get("active") is not False]
                 known = [there for _, there, _ in pairs]
                 added = [one for one in found["schedules"] if one not in known and one["slug"] not in slugs]
-                changes += [Change("deployment", name, LEFT, "paused")] if found["paused"] else []
-                changes += [Change("schedule", f"{name} {slug}", LEFT, "paused") for slug in paused]
-                changes += [Change("schedule", f"{name} {one['slug'] or one['id']}", LEFT, "not ours") for one in added]
+                changes += [ServerChange("deployment", name, LEFT, "paused")] if found["paused"] else []
+                changes += [ServerChange("schedule", f"{name} {slug}", LEFT, "paused") for slug in paused]
+                changes += [
+                    ServerChange("schedule", f"{name} {one['slug'] or one['id']}", LEFT, "not ours") for one in added
+                ]
         return changes
 
-    def removals(self) -> list[Change]:
+    def removals(self) -> list[ServerChange]:
         """Delete our deployments that are no longer wanted, with their scheduled runs.
 
         One that is running only loses its schedules: deleting it would take the run's concurrency slot.
@@ -382,22 +388,22 @@ class Plan:
                     variables = found["job_variables"] | {TAG: mark | {"schedules": {}}}
                     requests.append(("PATCH", path, {"job_variables": variables}))
                 detail = "no longer defined: unscheduled now, and removed by a deploy after its run has ended"
-                changes.append(Change("deployment", name, CHANGED, detail, requests))
+                changes.append(ServerChange("deployment", name, CHANGED, detail, requests))
             else:
                 requests.append(("DELETE", path, None))
-                changes.append(Change("deployment", name, REMOVED, "no longer defined", requests))
+                changes.append(ServerChange("deployment", name, REMOVED, "no longer defined", requests))
         return changes
 
-    def inventory_changes(self) -> tuple[list[Change], list[Change]]:
+    def inventory_changes(self) -> tuple[list[ServerChange], list[ServerChange]]:
         """Return the changes of the inventory before and after those of the deployments.
 
         A fresh start empties it first: if that deploy is interrupted, the rest must not count as deleted. A variable
         of its name without our tag is somebody else's.
         """
 
-        def change(method: str, path: str, value: str) -> list[Change]:
+        def change(method: str, path: str, value: str) -> list[ServerChange]:
             body = {"name": INVENTORY, "value": value, "tags": [TAG]}
-            return [Change("variable", INVENTORY, CHANGED, "", [(method, path, body)])]
+            return [ServerChange("variable", INVENTORY, CHANGED, "", [(method, path, body)])]
 
         found = self.found.inventory
         value = " ".join(sorted(map(checksum_of, self.entries))[:INVENTORY_MAX])
@@ -408,7 +414,7 @@ class Plan:
             return [], []
         return [] if self.ours else change("PATCH", path, ""), change("PATCH", path, value)
 
-    def limit_removals(self, names: list[str]) -> list[Change]:
+    def limit_removals(self, names: list[str]) -> list[ServerChange]:
         """Delete the concurrency limits of these names, when upgrading from a release that created them.
 
         A limit has no room for a mark. One that appears later, or that somebody has changed, is not ours to delete.
@@ -419,10 +425,10 @@ class Plan:
         for name in names:
             if (found := self.found.limits.get(name)) and found["limit"] == 1:
                 delete: Request = ("DELETE", f"/v2/concurrency_limits/{found['id']}", None)
-                changes.append(Change("concurrency limit", name, REMOVED, "no longer used", [delete]))
+                changes.append(ServerChange("concurrency limit", name, REMOVED, "no longer used", [delete]))
         return changes
 
-    def automation_changes(self, deployments: list[str]) -> list[Change]:
+    def automation_changes(self, deployments: list[str]) -> list[ServerChange]:
         """Create and update the automations; the shipped ones match the runs of the deployments with these ids."""
         changes = []
         for defined in self.automations:
@@ -431,13 +437,15 @@ class Plan:
                 automations.limit_to(defined, deployments) if name in automations.SHIPPED else defined, found
             )
             if found is None:
-                changes.append(Change("automation", name, CREATED, "", [("POST", "/automations/", body)]))
+                changes.append(ServerChange("automation", name, CREATED, "", [("POST", "/automations/", body)]))
             elif automations.is_same(found, body):
-                changes.append(Change("automation", name, UNCHANGED))
+                changes.append(ServerChange("automation", name, UNCHANGED))
             else:
-                changes.append(Change("automation", name, CHANGED, "", [("PUT", f"/automations/{found['id']}", body)]))
+                changes.append(
+                    ServerChange("automation", name, CHANGED, "", [("PUT", f"/automations/{found['id']}", body)])
+                )
             if defined["enabled"] and not body["enabled"]:
-                changes.append(Change("automation", name, LEFT, "disabled"))
+                changes.append(ServerChange("automation", name, LEFT, "disabled"))
         return changes
 
     def _ours_for(self, wanted: Entry) -> Entry | None:

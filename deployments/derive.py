@@ -13,7 +13,17 @@ from pathlib import Path
 
 import yaml
 
-from deployments.edits import CHECKSUMS, Checksums, Edits, Entry, checksums_of, find_edits, full_name, key_of, lay_over
+from deployments.edits import (
+    CHECKSUMS,
+    Checksums,
+    Entry,
+    FileEdits,
+    checksums_of,
+    find_edits,
+    full_name,
+    key_of,
+    lay_over,
+)
 from tiering.context import load_policies
 from tiering.errors import SettingsError
 from tiering.launch import PROJECT
@@ -43,7 +53,7 @@ NAMED_MAX = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Derived:
+class DerivedDeployments:
     """What to deploy, and why it differs from the policy.
 
     Attributes:
@@ -64,7 +74,7 @@ def wanted_document(project: Path, pool: str = POOL) -> Entry:
     return derive(project, pool).document
 
 
-def derive(project: Path, pool: str = POOL, deployed: Collection[str] = ()) -> Derived:
+def derive(project: Path, pool: str = POOL, deployed: Collection[str] = ()) -> DerivedDeployments:
     """Derive the deployments from a project's policy file, settings and prefect.yaml.
 
     Args:
@@ -79,19 +89,19 @@ def derive(project: Path, pool: str = POOL, deployed: Collection[str] = ()) -> D
         return _derive(configured_policies(), _missing_settings(), _read_edits(), pool, deployed, _has_platform())
 
 
-def derive_shipped(pool: str = POOL) -> Derived:
+def derive_shipped(pool: str = POOL) -> DerivedDeployments:
     """Derive the deployments of the shipped policy with every server, and without edits: the shipped prefect.yaml."""
-    return _derive(Path(PROJECT, "deployments", "policies.yaml"), (), Edits(), pool)
+    return _derive(Path(PROJECT, "deployments", "policies.yaml"), (), FileEdits(), pool)
 
 
 def _derive(
     policy_file: Path,
     missing: Collection[str],
-    edits: Edits,
+    edits: FileEdits,
     pool: str,
     deployed: Collection[str] = (),
     has_platform: bool = False,
-) -> Derived:
+) -> DerivedDeployments:
     text, policies = read_policies(policy_file), load_policies(policy_file)
     deployments = derive_deployments(text, str(policy_file), policies, has_platform=has_platform)
     for _, error, is_mistake in check_schedules(text, str(policy_file), deployments):
@@ -122,11 +132,11 @@ def _derive(
     if steps := [step for step in ("build", "push", "pull") if edits.document.get(step)]:
         notes.append(f"steps from {FILE}: {', '.join(steps)}")
     document = {"name": NAME, "prefect-version": PREFECT_VERSION, **edits.document, "deployments": list(found.values())}
-    return Derived(document, checksums_of(generated), edited, notes)
+    return DerivedDeployments(document, checksums_of(generated), edited, notes)
 
 
 def _find_left_out(
-    offered: Mapping[str, Deployment], policies: Policies, lacks: Mapping[str, Sequence[str]], edits: Edits
+    offered: Mapping[str, Deployment], policies: Policies, lacks: Mapping[str, Sequence[str]], edits: FileEdits
 ) -> dict[str, str]:
     """Return the deployments of the policy or of the user's file that could not run, each with the reason."""
     left_out = {key: f"not deployed without {' and '.join(unset)}" for key, unset in lacks.items() if unset}
@@ -219,7 +229,7 @@ def _summarise(remarks: Mapping[str, str]) -> Iterator[str]:
         yield f"{remark}: {', '.join(all_names[:NAMED_MAX])}{more}"
 
 
-def _read_edits() -> Edits:
+def _read_edits() -> FileEdits:
     """Find the edits in the working directory's prefect.yaml, unless it is another project's, or else in ours."""
     ours = _read_document(Path(PROJECT, FILE))
     own = _read_document(Path(FILE))

@@ -25,7 +25,7 @@ NOT_CARRIED = ("deployments", "definitions", CHECKSUMS)
 
 
 @dataclass(frozen=True, slots=True)
-class Edits:
+class FileEdits:
     """The differences between a file and the one that it started from, by `key_of`.
 
     Attributes:
@@ -57,11 +57,11 @@ def checksums_of(entries: Mapping[str, Entry]) -> dict[str, str]:
     return {name: " ".join(checksum_of(entry.get(key)) for key in KEYS) for name, entry in entries.items()}
 
 
-def find_edits(document: Entry, originals: Sequence[Checksums]) -> Edits:
+def find_edits(document: Entry, originals: Sequence[Checksums]) -> FileEdits:
     """Compare a file with its own checksums or, if it has none, with the most similar of `originals` (oldest first)."""
     carried = {key: value for key, value in document.items() if key not in NOT_CARRIED}
     if document.get("deployments") is None:
-        return Edits(document=carried)
+        return FileEdits(document=carried)
     entries = {key_of(entry): entry for entry in document["deployments"]}
     sums = checksums_of(entries)
 
@@ -79,10 +79,10 @@ def find_edits(document: Entry, originals: Sequence[Checksums]) -> Edits:
         if name in original and (keys := [key for key in dict.fromkeys((*KEYS, *entry)) if key not in same]):
             changed[name] = {key: entry.get(key) for key in keys}
     added = {name: entry for name, entry in entries.items() if name not in original}
-    return Edits(changed, added, frozenset(original.keys() - entries.keys()), carried)
+    return FileEdits(changed, added, frozenset(original.keys() - entries.keys()), carried)
 
 
-def lay_over(entries: Mapping[str, Entry], edits: Edits) -> dict[str, Entry]:
+def lay_over(entries: Mapping[str, Entry], edits: FileEdits) -> dict[str, Entry]:
     """Apply the edits to the deployments of the policy. A change to one that the policy lacks has no effect."""
     found = {name: entry for name, entry in entries.items() if name not in edits.removed}
     for name in found.keys() & edits.changed.keys():

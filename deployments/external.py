@@ -13,8 +13,8 @@ from pathlib import Path
 
 from deployments.ownership import DEFAULT_POOL
 from tiering.embedded.processes import is_running
-from tiering.embedded.state import State, write_private
-from tiering.prefect_api import AUTH_STRING, URL, Server, find_server, is_embedded
+from tiering.embedded.state import StackState, write_private
+from tiering.prefect_api import AUTH_STRING, URL, PrefectServer, find_server, is_embedded
 from tiering.settings import read_text, read_variables
 
 SERVER, WORKER, BACKUP_WORKER = "prefect-server", "prefect-worker", "backup-worker"
@@ -23,22 +23,22 @@ UI_URL, UI_PATH = "PREFECT_UI_URL", "/v2"
 
 
 @dataclass(frozen=True)
-class Target:
+class WorkerTarget:
     """What the stack's worker polls: a pool on the server at `address`, or on the embedded one if that is empty."""
 
     address: str = ""
     pool: str = DEFAULT_POOL
 
     @staticmethod
-    def read(stack_dir: Path) -> Target:
+    def read(stack_dir: Path) -> WorkerTarget:
         file = stack_dir / "prefect" / "target.json"
-        return Target(**json.loads(file.read_text(encoding="utf-8"))) if file.exists() else Target()
+        return WorkerTarget(**json.loads(file.read_text(encoding="utf-8"))) if file.exists() else WorkerTarget()
 
     def write(self, stack_dir: Path) -> None:
         write_private(stack_dir / "prefect" / "target.json", json.dumps(asdict(self)))
 
 
-def find_external(stack_dir: Path, env_file: Path) -> Server | None:
+def find_external(stack_dir: Path, env_file: Path) -> PrefectServer | None:
     """Return the user's server, if the environment or `.env` names one. Prefect's profile can only add its login."""
     lines, exported = (without_ours(source, stack_dir) for source in read_variables(env_file))
     return find_server(lines | exported) if (lines | exported).get(URL) else None
@@ -46,7 +46,7 @@ def find_external(stack_dir: Path, env_file: Path) -> Server | None:
 
 def without_ours(variables: Mapping[str, str], stack_dir: Path) -> dict[str, str]:
     """Leave out the variables that an `up` has written for an embedded server, this stack's or another one's."""
-    state, home = State(stack_dir.resolve()), Path(variables.get("PREFECT_HOME", ""))
+    state, home = StackState(stack_dir.resolve()), Path(variables.get("PREFECT_HOME", ""))
     has_our_home = is_embedded(variables) or home == state.directory / "prefect"
     port = re.fullmatch(r"http://127\.0\.0\.1:(\d+)/api", variables.get(URL, ""))
     # Unless the stack has run a server, it has no login to compare with.
@@ -57,7 +57,7 @@ def without_ours(variables: Mapping[str, str], stack_dir: Path) -> dict[str, str
     if port is None:
         has_our_url = False
     elif has_our_home:  # that stack may have been deleted
-        has_our_url = State(home.parent).known_port(SERVER) in (None, int(port[1]))
+        has_our_url = StackState(home.parent).known_port(SERVER) in (None, int(port[1]))
     else:  # the user's own server may have Prefect's usual port too
         has_our_url = state.known_port(SERVER) == int(port[1]) and (has_our_login or is_running(state.process(SERVER)))
     ours = [URL] if has_our_url else []
@@ -78,13 +78,15 @@ def remove_ours(env_file: Path, stack_dir: Path) -> None:
         write_private(env_file, "\n".join(kept) + "\n")
 
 
-def worker_name(state: State, process: str = WORKER) -> str:
+def worker_name(state: StackState, process: str = WORKER) -> str:
     """Name a worker, so that it can be told from others: after its death, it still counts as online for a while."""
     name = f"tiering-{socket.gethostname()}-{hashlib.sha256(os.fsencode(state.directory)).hexdigest()[:8]}"
     return f"{name}-backups" if process == BACKUP_WORKER else name
 
 
-def apply_options(state: State, target: Target, external: Server | None, *, has_worker: bool) -> list[str]:
+def apply_options(
+    state: StackState, target: WorkerTarget, external: PrefectServer | None, *, has_worker: bool
+) -> list[str]:
     """Build the options of `deployments.apply`. Unfinished runs are dead only if no worker can be running them."""
     options = ["--pool", target.pool, *([] if external else ["--take-over"]), *([] if has_worker else ["--forward"])]
     may_be_alive = not has_worker or is_running(state.process(WORKER))

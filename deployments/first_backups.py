@@ -11,12 +11,12 @@ from collections.abc import Iterable
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
-from deployments.changes import CREATED, Change
+from deployments.changes import CREATED, ServerChange
 from tiering.backup import api
 from tiering.backup.sources import sources_to_back_up
 from tiering.errors import TieringError
 from tiering.model.backup import StoreName
-from tiering.prefect_api import FIRST_BACKUP_TAG, UNFINISHED, Entry, Server, read_mark
+from tiering.prefect_api import FIRST_BACKUP_TAG, UNFINISHED, Entry, PrefectServer, read_mark
 from tiering.service import Reporter
 from tiering.settings import Settings, load_settings, require_prefect_server
 from tiering.stores.postgres import partitions
@@ -26,7 +26,7 @@ POLL_SECONDS, RETRY_SECONDS = 5.0, 60.0
 STAGGER = timedelta(minutes=1)
 
 
-def schedule_first_backups(server: Server, changes: Iterable[Change]) -> None:
+def schedule_first_backups(server: PrefectServer, changes: Iterable[ServerChange]) -> None:
     """Schedule a run, a minute apart, of each backup deployment that a deploy has created."""
     created = {change.name for change in changes if change.kind == "deployment" and change.action == CREATED}
     start_at = datetime.now(UTC)
@@ -105,7 +105,7 @@ def _deployment_name(store: StoreName) -> str:
     return f"backup/{store}-full".replace("_", "-")
 
 
-def _find_scheduled(server: Server, store: StoreName) -> Entry | None:
+def _find_scheduled(server: PrefectServer, store: StoreName) -> Entry | None:
     """Find our deployment of a store's full backups, unless somebody has switched it off."""
     deployment = server.find("/deployments/name", _deployment_name(store))
     if deployment is None or not read_mark(deployment) or deployment["paused"]:
@@ -113,7 +113,7 @@ def _find_scheduled(server: Server, store: StoreName) -> Entry | None:
     return deployment if any(schedule["active"] for schedule in deployment["schedules"]) else None
 
 
-def _create_run(server: Server, deployment: Entry, start_at: datetime) -> None:
+def _create_run(server: PrefectServer, deployment: Entry, start_at: datetime) -> None:
     state = {"type": "SCHEDULED", "state_details": {"scheduled_time": start_at.isoformat()}}
     run = {"state": state, "tags": [FIRST_BACKUP_TAG]}
     server.request("POST", f"/deployments/{deployment['id']}/create_flow_run", run)

@@ -22,7 +22,7 @@ SET_DIRECTORY = "prefect.deployments.steps.set_working_directory"
 
 
 @dataclass(frozen=True)
-class Installation:
+class InstallationIdentity:
     """What tells two installations apart: the project's directory, and the lake if the settings name one."""
 
     directory: str
@@ -31,7 +31,7 @@ class Installation:
     def __str__(self) -> str:
         return self.directory + (f" with the lake {self.lake}" if self.lake else "")
 
-    def may_be(self, other: Installation) -> bool:
+    def may_be(self, other: InstallationIdentity) -> bool:
         """Return whether both agree in everything that both know."""
         pairs = ((self.directory, other.directory), (self.lake, other.lake))
         return all(mine == theirs for mine, theirs in pairs if mine and theirs)
@@ -72,14 +72,14 @@ def is_unmarked_ours(found: Entry, wanted: Entry | None, is_shipped: bool, our_p
     return logs_ours and is_shipped
 
 
-def installation_of(deployment: Entry) -> Installation:
+def installation_of(deployment: Entry) -> InstallationIdentity:
     """Return the installation that one of our deployments belongs to."""
     if mark := read_mark(deployment):
-        return Installation(mark["directory"], mark["lake"])
+        return InstallationIdentity(mark["directory"], mark["lake"])
     steps = [
         step[SET_DIRECTORY].get("directory", "") for step in deployment["pull_steps"] or [] if SET_DIRECTORY in step
     ]
-    return Installation(steps[-1] if steps and steps[-1].startswith("/") else "")
+    return InstallationIdentity(steps[-1] if steps and steps[-1].startswith("/") else "")
 
 
 def our_schedules(deployment: Entry, shipped: Collection[str]) -> dict[str, bool]:

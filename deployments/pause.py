@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from tiering.errors import AccessDenied, StoreUnavailable, TimedOut
-from tiering.prefect_api import UNFINISHED, Server
+from tiering.prefect_api import UNFINISHED, PrefectServer
 
 POLL_SECONDS, WAIT_SECONDS_MAX = 1.0, 3600.0
 
@@ -69,5 +69,5 @@ def _marker(environment: Mapping[str, str]) -> Path:
 
 
 def _request(environment: Mapping[str, str], method: str, path: str, body: object = None) -> Any:
-    with closing(Server(environment)) as server:
+    with closing(PrefectServer(environment)) as server:
         return server.request(method, path, body)

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from deployments import bringup
-from deployments.external import Target
+from deployments.external import WorkerTarget
 from deployments.pause import paused
 from tiering.embedded import SERVICES, Stack, find_given_services
 from tiering.embedded.errors import StackError, read_log_tail
@@ -66,7 +66,7 @@ def change_secrets(names: Collection[str], stack_dir: Path, project: Path, repor
 
 def _change(names: Collection[str], stack_dir: Path, project: Path) -> None:
     given = find_given_services(env_file=project / ".env")
-    target = Target.read(stack_dir)
+    target = WorkerTarget.read(stack_dir)
     stack = Stack(stack_dir, bringup.own_services(given, has_prefect=not target.address))
     has_prefect = stack.state.process(bringup.SERVER) is not None
     environment = partial(bringup.client_environment, stack)

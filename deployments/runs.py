@@ -8,12 +8,12 @@ from contextlib import closing
 from prefect.settings import get_current_settings
 
 from tiering.errors import SettingsError
-from tiering.prefect_api import UNFINISHED, URL, VARIABLES, Entry, Server, read_mark
+from tiering.prefect_api import UNFINISHED, URL, VARIABLES, Entry, PrefectServer, read_mark
 
 RETRY = "AwaitingRetry"
 
 
-def current_server() -> Server:
+def current_server() -> PrefectServer:
     """Return the server that Prefect's own clients in this process use.
 
     Raises:
@@ -22,17 +22,17 @@ def current_server() -> Server:
     variables = get_current_settings().to_environment_variables(exclude_unset=True)
     if not variables.get(URL):
         raise SettingsError("read settings", URL, "not set", "Set it to the address of the Prefect server.")
-    return Server({name: variables[name] for name in VARIABLES if variables.get(name)})
+    return PrefectServer({name: variables[name] for name in VARIABLES if variables.get(name)})
 
 
-def read_runs(server: Server, deployments: Collection[Entry], types: Collection[str]) -> list[Entry]:
+def read_runs(server: PrefectServer, deployments: Collection[Entry], types: Collection[str]) -> list[Entry]:
     """Read the runs of these deployments whose state has one of the types."""
     ids = [deployment["id"] for deployment in deployments]
     chosen = {"deployment_id": {"any_": ids}, "state": {"type": {"any_": list(types)}}}
     return server.read_all("flow_runs", flow_runs=chosen) if ids else []
 
 
-def reconcile(server: Server, pool: str) -> int:
+def reconcile(server: PrefectServer, pool: str) -> int:
     """Mark our unfinished flow runs in a pool as Crashed, and free its deployments' slots; return the number of runs.
 
     Call it only while the pool has no worker, so that none of these runs can still be alive.
@@ -48,7 +48,7 @@ def reconcile(server: Server, pool: str) -> int:
     return count
 
 
-def mark_crashed(server: Server, runs: list[Entry], message: str) -> int:
+def mark_crashed(server: PrefectServer, runs: list[Entry], message: str) -> int:
     """Mark flow runs and their unfinished subflows as Crashed, which frees their slots; return how many there were."""
     crashed, count = {"type": "CRASHED", "message": message}, 0
     while runs:
@@ -61,7 +61,7 @@ def mark_crashed(server: Server, runs: list[Entry], message: str) -> int:
     return count
 
 
-def find_leaked_slots(server: Server, deployments: Collection[Entry]) -> list[Entry]:
+def find_leaked_slots(server: PrefectServer, deployments: Collection[Entry]) -> list[Entry]:
     """Return the deployments whose concurrency limit counts a run although they have none in progress.
 
     The server keeps the count in its database and the lease in memory. After a restart, deleting a run leaves its slot.
@@ -73,7 +73,7 @@ def find_leaked_slots(server: Server, deployments: Collection[Entry]) -> list[En
     return [deployment for deployment in counted if deployment["id"] not in busy]
 
 
-def free_slots(server: Server, deployment: Entry) -> None:
+def free_slots(server: PrefectServer, deployment: Entry) -> None:
     """Reset the count of a deployment's concurrency limit."""
     limit_id = deployment["global_concurrency_limit"]["id"]
     server.request("PATCH", f"/v2/concurrency_limits/{limit_id}", {"active_slots": 0})

@@ -29,27 +29,27 @@ def make_service(name: str, log: Reporter) -> Service:
     """Create the service of this name, importing only what it needs."""
     match name:
         case "postgresql-log":
-            from tiering.backup.archiver import Archiver
+            from tiering.backup.archiver import ArchiverSupervisor
             from tiering.backup.postgres.service import WalArchiveService
 
-            return Archiver(log, StoreName.POSTGRESQL, lambda: WalArchiveService(log))
+            return ArchiverSupervisor(log, StoreName.POSTGRESQL, lambda: WalArchiveService(log))
         case "mongodb-log":
-            from tiering.backup.archiver import Archiver
+            from tiering.backup.archiver import ArchiverSupervisor
 
-            return Archiver(log, StoreName.MONGODB, lambda: _make_oplog_service(log))
+            return ArchiverSupervisor(log, StoreName.MONGODB, lambda: _make_oplog_service(log))
         case "heartbeat":
-            from tiering.recovery.heartbeat import Heartbeat
+            from tiering.recovery.heartbeat import HeartbeatService
 
-            return Heartbeat(log)
+            return HeartbeatService(log)
         case "monitor":
             from deployments.events import emit_alert_events
             from tiering.monitor.api import Monitor
 
             return Monitor(log, also=emit_alert_events)
         case "mirror":
-            from tiering.regions.mirrors import Mirrors
+            from tiering.regions.mirrors import MirrorService
 
-            return Mirrors(log, waits=True)
+            return MirrorService(log, waits=True)
         case "gateway":
             from tiering.gateway.service import Gateway
 

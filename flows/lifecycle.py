@@ -23,7 +23,7 @@ from pydantic import AwareDatetime
 
 from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
 from tasks import artifacts, lifecycle, report
-from tasks.lifecycle import Group, Problems, check, commit, copy, group_of, reusing_stores, seal, verify
+from tasks.lifecycle import MoveGroup, Problems, check, commit, copy, group_of, reusing_stores, seal, verify
 from tasks.logs import is_explained
 from tasks.runner import ThreadsOrDask, groups_at_once
 from tiering.model import Move, Plan, Receipt, Transition
@@ -31,7 +31,7 @@ from tiering.model.results import MoveResult
 from tiering.model.text import plural
 
 
-def submit_move(group: Group) -> PrefectFuture[Any]:
+def submit_move(group: MoveGroup) -> PrefectFuture[Any]:
     """Submit the five steps of a group of units, and return the future of the last.
 
     A step fails if one of its units does. With `allow_failure`, the other units still take the next step.
@@ -43,7 +43,7 @@ def submit_move(group: Group) -> PrefectFuture[Any]:
     return commit.submit(allow_failure(verified))
 
 
-def fan_out(groups: Sequence[Group], lanes: int, on_end: Callable[[Group], None]) -> None:
+def fan_out(groups: Sequence[MoveGroup], lanes: int, on_end: Callable[[MoveGroup], None]) -> None:
     """Move `lanes` groups at a time. The next is submitted when one has ended, so that none is sealed while queued."""
     waiting, running = deque(groups), list[PrefectFuture[Any]]()
     try:
@@ -229,13 +229,13 @@ def _move(plan: Plan, now: datetime, problems: Problems, waited: float) -> list[
     return receipts
 
 
-def _track(plan: Plan, problems: Problems) -> Callable[[Group], None]:
+def _track(plan: Plan, problems: Problems) -> Callable[[MoveGroup], None]:
     """Publish a progress bar. Return a function that advances it by an ended group and collects its failed units."""
     done, total = 0, len(plan.moves)
     key = artifacts.artifact_key(runtime.flow_run.flow_name, plan.dataset, "progress")
     advance = artifacts.start_progress(key, f"{plan.dataset}: {plural(total, 'unit')}")
 
-    def note(group: Group) -> None:
+    def note(group: MoveGroup) -> None:
         nonlocal done
         problems.update(group.failed)
         for unit, reason in group.leased.items():

@@ -23,15 +23,15 @@ from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
-    from tiering.ingest.platform.api import Round
-    from tiering.ingest.platform.reading import Count
-    from tiering.ingest.platform.stores.mongo import Platform
-    from tiering.ingest.platform.sync import Compared, Result
+    from tiering.ingest.platform.api import FollowRound
+    from tiering.ingest.platform.reading import ConversionCounts
+    from tiering.ingest.platform.stores.mongo import PlatformServer
+    from tiering.ingest.platform.sync import ComparisonResult, Result
 
 
 @task(name="survey platform", **PLAN)
 @watched()
-def survey() -> list[Count]:
+def survey() -> list[ConversionCounts]:
     """Read the whole source database without writing anything."""
     from tiering.ingest.platform import reading
 
@@ -54,7 +54,7 @@ def copy() -> Result:
 
 
 @task(name="follow platform", **EFFECT)
-def follow() -> Round | str:
+def follow() -> FollowRound | str:
     """Copy what the platform has written since the last round, or return why a scheduled run has nothing to do."""
     from tiering.ingest.platform import api
     from tiering.ingest.platform.stores.ledger import switched
@@ -86,7 +86,7 @@ def verify() -> Result:
     return failed_if("; ".join(wrong), (compared, counts))
 
 
-def _platform() -> closing[Platform]:
+def _platform() -> closing[PlatformServer]:
     from tiering.ingest.platform.stores.mongo import platform_at
 
     return closing(platform_at(load_settings().platform_url))
@@ -96,7 +96,7 @@ def _silent(_count: int, _name: str) -> None:
     """Discard progress reports, which would flood the run's log."""
 
 
-def show_datasets(step: str, found: Sequence[Compared]) -> None:
+def show_datasets(step: str, found: Sequence[ComparisonResult]) -> None:
     """Publish the expected, written, missing and different rows of each dataset."""
     rows = [
         {
@@ -112,7 +112,7 @@ def show_datasets(step: str, found: Sequence[Compared]) -> None:
     publish_table(rows, artifact_key("adopt", step, "datasets"), text)
 
 
-def show_collections(step: str, counts: Sequence[Count]) -> None:
+def show_collections(step: str, counts: Sequence[ConversionCounts]) -> None:
     """Publish each collection's target dataset, and the defects found in its documents."""
     rows = [
         {

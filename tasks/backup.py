@@ -23,7 +23,7 @@ from tiering.settings import load_settings
 
 if TYPE_CHECKING:
     from tiering.backup.api import LogGap
-    from tiering.backup.retention import Retained
+    from tiering.backup.retention import RetentionResult
 
 FAILED_EVENT, GAP_EVENT = "tiering.backup.failed", "tiering.log.gap"
 NO_BACKUP = "no backup was taken"
@@ -119,7 +119,7 @@ def mirror() -> int:
 
 @task(name="retention of backups", **EFFECT)
 @watched()
-def retain(now: datetime, owner: str, dry_run: bool) -> list[Retained]:
+def retain(now: datetime, owner: str, dry_run: bool) -> list[RetentionResult]:
     """Expire the backups that the retention rules no longer keep. With `dry_run`, only report them."""
     from tiering.backup import api
 
@@ -169,7 +169,7 @@ def show_backups(entries: Sequence[CatalogueEntry]) -> None:
     publish_table(rows, artifact_key("backup", store), f"{plural(len(rows), 'backup')} of {store}.")
 
 
-def show_retention(found: Sequence[Retained], dry_run: bool) -> None:
+def show_retention(found: Sequence[RetentionResult], dry_run: bool) -> None:
     """Publish a table that shows why each backup is kept or expires."""
     rows = [
         {

@@ -13,11 +13,11 @@ from tasks.stores import opened
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.compact import Joined
+    from tiering.lifecycle.compact import CompactionResult
 
 
 @task(name="compact files", task_run_name="compact {dataset}", **EFFECT)
-def compact_dataset(dataset: str, owner: str, dry_run: bool) -> list[Joined]:
+def compact_dataset(dataset: str, owner: str, dry_run: bool) -> list[CompactionResult]:
     """Compact a dataset's small lake files, or list what would be compacted."""
     from tiering.lifecycle import compact, install, survey
 
@@ -27,7 +27,7 @@ def compact_dataset(dataset: str, owner: str, dry_run: bool) -> list[Joined]:
         return compact.compact(stores, survey.dataset_named(stores, dataset), owner, dry_run=dry_run)
 
 
-def show_compacted(joined: Sequence[Joined], dry_run: bool) -> str:
+def show_compacted(joined: Sequence[CompactionResult], dry_run: bool) -> str:
     """Publish the compacted files, and return a summary."""
     rows = [
         {

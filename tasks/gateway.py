@@ -30,6 +30,6 @@ def trim(collection: str, now: datetime) -> str:
 
     with opened() as stores:
         results = api.trim(stores, load_settings(), [collection], now, lambda count, name: None, starts=False)
-    done = results[0] if results else api.Trimmed(collection)
+    done = results[0] if results else api.TrimResult(collection)
     text = f"{collection}: {plural(done.trimmed, 'document')} trimmed, {done.postponed:,} postponed"
     return failed_if(done.problem, text)

@@ -15,16 +15,16 @@ from tasks.stores import opened
 from tiering.context import load_policies, select_datasets
 from tiering.context import reusing_stores as reusing_stores
 from tiering.errors import StoreUnavailable
-from tiering.lifecycle.plan.steps import Group as Group
-from tiering.lifecycle.plan.steps import Step, StepFailed, group_moves
+from tiering.lifecycle.plan.steps import MoveGroup as MoveGroup
+from tiering.lifecycle.plan.steps import MoveStep, StepFailed, group_moves
 from tiering.lifecycle.plan.steps import group_of as group_of
 from tiering.model import Form, Plan, Receipt, Transition
 from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.steps import Outcome
-    from tiering.lifecycle.sweep import Swept
+    from tiering.lifecycle.steps import GroupOutcome
+    from tiering.lifecycle.sweep import SweepResult
 
 NAMED_MAX = 5
 
@@ -32,7 +32,7 @@ Problems = dict[str, str]
 """Error messages by unit or dataset name."""
 
 Upstream: TypeAlias = Any
-"""A step's input: a `Group`, or the step before in `allow_failure`, which Prefect resolves to its group or error."""
+"""A step's input: a `MoveGroup`, or the step before in `allow_failure`, which resolves to its group or error."""
 
 
 @task(name="choose datasets", task_run_name="choose datasets", **PLAN)
@@ -97,7 +97,7 @@ def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition], w
 
 
 @task(name="begin moves", task_run_name="begin moves of {plan.dataset}", **EFFECT)
-def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[Group]:
+def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[MoveGroup]:
     """Record the plan's moves in the ledger, and return them in groups for that many parallel `lanes`."""
     from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle import unusual_expiry
@@ -107,10 +107,10 @@ def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[Group
         if warning := unusual_expiry.warning(stores, begun):
             get_run_logger().warning("%s", warning)
     ids = iter(begun)
-    return [Group({next(ids): move.unit for move in moves}, now, owner) for moves in group_moves(plan.moves, lanes)]
+    return [MoveGroup({next(ids): move.unit for move in moves}, now, owner) for moves in group_moves(plan.moves, lanes)]
 
 
-def _named(step: Step) -> Callable[..., str]:
+def _named(step: MoveStep) -> Callable[..., str]:
     """Name a step's task run after its units: `copy 40 units of market_bars, 2024-01-03 … 2024-02-11`."""
 
     def name(parameters: dict[str, Any]) -> str:
@@ -119,37 +119,37 @@ def _named(step: Step) -> Callable[..., str]:
     return name
 
 
-@task(name="seal units", task_run_name=_named(Step.SEAL), **EFFECT)
-def seal(group: Upstream) -> State[Group]:
+@task(name="seal units", task_run_name=_named(MoveStep.SEAL), **EFFECT)
+def seal(group: Upstream) -> State[MoveGroup]:
     """Block writes to the units' rows."""
-    return _take(Step.SEAL, group_of(group))
+    return _take(MoveStep.SEAL, group_of(group))
 
 
-@task(name="check units", task_run_name=_named(Step.CHECK), **EFFECT)
-def check(group: Upstream) -> State[Group]:
+@task(name="check units", task_run_name=_named(MoveStep.CHECK), **EFFECT)
+def check(group: Upstream) -> State[MoveGroup]:
     """Run each unit's checkpoint, and quarantine the units that fail it."""
-    return _take(Step.CHECK, group_of(group))
+    return _take(MoveStep.CHECK, group_of(group))
 
 
-@task(name="copy units", task_run_name=_named(Step.COPY), **EFFECT)
-def copy(group: Upstream) -> State[Group]:
+@task(name="copy units", task_run_name=_named(MoveStep.COPY), **EFFECT)
+def copy(group: Upstream) -> State[MoveGroup]:
     """Write each unit's new copy, which readers do not see yet."""
-    return _take(Step.COPY, group_of(group))
+    return _take(MoveStep.COPY, group_of(group))
 
 
-@task(name="verify units", task_run_name=_named(Step.VERIFY), **EFFECT)
-def verify(group: Upstream) -> State[Group]:
+@task(name="verify units", task_run_name=_named(MoveStep.VERIFY), **EFFECT)
+def verify(group: Upstream) -> State[MoveGroup]:
     """Compare each new copy with its source."""
-    return _take(Step.VERIFY, group_of(group))
+    return _take(MoveStep.VERIFY, group_of(group))
 
 
-@task(name="commit units", task_run_name=_named(Step.COMMIT), **EFFECT)
-def commit(group: Upstream) -> State[Group]:
+@task(name="commit units", task_run_name=_named(MoveStep.COMMIT), **EFFECT)
+def commit(group: Upstream) -> State[MoveGroup]:
     """Make each new copy the authoritative one, and leave the old one to the sweep."""
-    return _take(Step.COMMIT, group_of(group))
+    return _take(MoveStep.COMMIT, group_of(group))
 
 
-def _take(step: Step, group: Group) -> State[Group]:
+def _take(step: MoveStep, group: MoveGroup) -> State[MoveGroup]:
     """Run one step for a group, and return the task's state with the units that go on.
 
     Raises:
@@ -176,7 +176,7 @@ def _take(step: Step, group: Group) -> State[Group]:
     return Completed(message=plural(len(left.units), "unit") + leased, data=left)
 
 
-def _after(group: Group, outcome: Outcome) -> Group:
+def _after(group: MoveGroup, outcome: GroupOutcome) -> MoveGroup:
     return group.after(outcome.remaining, outcome.failed, outcome.leased)
 
 
@@ -195,7 +195,7 @@ def take_receipts(move_ids: Sequence[int]) -> list[Receipt]:
 
 
 @task(name="sweep copies", **EFFECT)
-def sweep_copies(now: datetime, owner: str, dry_run: bool) -> list[Swept]:
+def sweep_copies(now: datetime, owner: str, dry_run: bool) -> list[SweepResult]:
     """Delete, or only list, superseded copies past their undo window and the leftovers of crashed runs."""
     from tiering.lifecycle.sweep import sweep
 

@@ -12,12 +12,12 @@ from tasks.options import EFFECT
 from tasks.stores import opened
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.placement import Applied
-    from tiering.lifecycle.plan.placement import Decision
+    from tiering.lifecycle.placement import AppliedPlacement
+    from tiering.lifecycle.plan.placement import PlacementDecision
 
 
 @task(name="place dataset", task_run_name="place {dataset}", **EFFECT)
-def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> Applied:
+def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> AppliedPlacement:
     """Score heat, age and importance, and record the resulting pins unless this is a dry run."""
     from tiering.lifecycle import install, placement, survey
 
@@ -27,10 +27,10 @@ def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> App
             install.install_schemas(stores)
             install.install_dataset(stores, found)
         outcome = placement.place(stores, stores.heat, found, now)
-        return placement.Applied(outcome) if dry_run else placement.apply(stores, outcome, owner)
+        return placement.AppliedPlacement(outcome) if dry_run else placement.apply(stores, outcome, owner)
 
 
-def show_placement(applied: Applied) -> None:
+def show_placement(applied: AppliedPlacement) -> None:
     """Publish every decision with the terms of its score, changes first."""
     outcome = applied.outcome
     rows = [_row(decision) for decision in sorted(outcome.decisions, key=lambda d: (d.pin is None, d.verb == "none"))]
@@ -42,7 +42,7 @@ def show_placement(applied: Applied) -> None:
     publish_table(rows, artifact_key("placement", outcome.dataset), text)
 
 
-def _row(decision: Decision) -> dict[str, object]:
+def _row(decision: PlacementDecision) -> dict[str, object]:
     score = decision.score
     subject = f"{score.dataset} {score.begin:%Y-%m-%dT%H:%M}Z" if score.begin else score.dataset
     terms = {term.name: f"{term.value} ({term.threshold}): {term.contribution:+d}" for term in score.terms}

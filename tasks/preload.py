@@ -13,11 +13,11 @@ from tasks.options import EFFECT
 from tasks.stores import opened
 
 if TYPE_CHECKING:
-    from tiering.access.preload.model import Trained
+    from tiering.access.preload.model import TrainingResult
 
 
 @task(name="train preload", **EFFECT)
-def train(now: datetime, market: str) -> Trained:
+def train(now: datetime, market: str) -> TrainingResult:
     """Train on the read log. The model is deployed only if it beats the baselines."""
     from tiering.access.preload import model as preload
 
@@ -34,7 +34,7 @@ def collect() -> int:
         return reads.collect(stores)
 
 
-def show_trained(trained: Trained) -> None:
+def show_trained(trained: TrainingResult) -> None:
     """Publish the precision of the model and of the frequency and recency baselines."""
     rules = asdict(trained.scores) if trained.scores else {}
     rows = [{"rule": name, "read": f"{share:.1%}"} for name, share in rules.items() if name != "loads"]

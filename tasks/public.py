@@ -20,8 +20,8 @@ from tasks.options import EFFECT, ONCE
 from tasks.stores import opened
 from tiering import errors
 from tiering.context import reusing_stores, select_datasets
-from tiering.lifecycle.plan.steps import Group
-from tiering.lifecycle.plan.verdicts import Range, Verdict, require_zone
+from tiering.lifecycle.plan.steps import MoveGroup
+from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, require_zone
 from tiering.model import Receipt, Transition
 from tiering.model.text import plural
 
@@ -112,7 +112,7 @@ def run_checkpoint(
     """
     from tiering.lifecycle import api
 
-    span, now = Range(begin, end), _now(at)
+    span, now = TimeRange(begin, end), _now(at)
     with reusing_stores():
         _run((seal, check), dataset, TRANSITIONS["hot-to-warm"], span, now)
         with opened() as stores:
@@ -136,7 +136,7 @@ def move_range(
     if transition not in TRANSITIONS:
         hint = f"Use one of {', '.join(TRANSITIONS)}."
         raise errors.BadArgument("move", dataset, f"the transition is {transition!r}", hint)
-    span, now, began = Range(begin, end), _now(at), time.monotonic()
+    span, now, began = TimeRange(begin, end), _now(at), time.monotonic()
     with reusing_stores():
         steps, rounds = (seal, check, copy, verify, commit), lifecycle.rounds(dataset, TRANSITIONS[transition])
         move_ids = [move_id for one in rounds for move_id in _run(steps, dataset, one, span, now)]
@@ -152,7 +152,7 @@ def _now(at: datetime | None) -> datetime:
 
 
 def _run(
-    steps: Sequence[Task[..., Any]], dataset: str, transitions: Sequence[Transition], span: Range, now: datetime
+    steps: Sequence[Task[..., Any]], dataset: str, transitions: Sequence[Transition], span: TimeRange, now: datetime
 ) -> list[int]:
     """Take the range's due units through the steps, waiting for those that another run has leased. Return move ids."""
     owner = f"{runtime.flow_run.name or runtime.task_run.name} ({runtime.flow_run.id or runtime.task_run.id})"
@@ -180,7 +180,7 @@ def _run(
         pause, waited = min(2 * pause, PAUSE_SECONDS_MAX), waited + pause
 
 
-def _take(steps: Sequence[Task[..., Any]], group: Group) -> Group:
+def _take(steps: Sequence[Task[..., Any]], group: MoveGroup) -> MoveGroup:
     """Call the steps in turn. Submitting them from inside a task could exhaust the threads of the caller's runner."""
     state: Any = steps[0](group, return_state=True)
     for step in steps[1:]:

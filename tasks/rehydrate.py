@@ -15,7 +15,7 @@ from tiering.model.text import plural
 
 if TYPE_CHECKING:
     from tiering.lifecycle.plan.rehydrate import RequestedUnit
-    from tiering.lifecycle.rehydrate import Rehydrated
+    from tiering.lifecycle.rehydrate import RehydrationResult
 
 
 @task(name="find cold units", task_run_name="find cold units of {dataset}", **PLAN)
@@ -37,7 +37,7 @@ def prepare(dataset: str) -> None:
 
 
 @task(name="rehydrate unit", task_run_name="rehydrate {subject}", **EFFECT)
-def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, keep_for: str, owner: str) -> Rehydrated:
+def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, keep_for: str, owner: str) -> RehydrationResult:
     """Create or extend one unit's read copy, or request the restore of its archived object."""
     from tiering.lifecycle import rehydrate, survey
     from tiering.policy.spans import add, parse_span
@@ -47,7 +47,7 @@ def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, keep_for: s
         return rehydrate.rehydrate_unit(stores, dataset, unit, now, add(now, parse_span(keep_for)), owner)
 
 
-def show_rehydrated(dataset: str, units: Sequence[Rehydrated]) -> None:
+def show_rehydrated(dataset: str, units: Sequence[RehydrationResult]) -> None:
     """Publish what was done for each unit."""
     rows = [
         {

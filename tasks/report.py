@@ -14,7 +14,7 @@ from tiering.settings import load_settings
 
 if TYPE_CHECKING:
     from tiering.lifecycle.checkpoints import CheckpointReport
-    from tiering.lifecycle.sweep import Swept
+    from tiering.lifecycle.sweep import SweepResult
 
 STAYS_MAX = 50
 NEED_ATTENTION = ("quarantined", "overlap", "leased", "held")
@@ -126,7 +126,7 @@ def show_quarantine(report: CheckpointReport) -> None:
     publish_page("\n".join(lines), artifact_key("quarantine", report.subject))
 
 
-def show_swept(flow_name: str, swept: Sequence[Swept], dry_run: bool) -> None:
+def show_swept(flow_name: str, swept: Sequence[SweepResult], dry_run: bool) -> None:
     """Publish what a sweep deleted, or would delete."""
     rows = [
         {"store": item.store, "location": item.location, "bytes": item.size_bytes, "why": item.reason} for item in swept

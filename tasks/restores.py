@@ -15,7 +15,7 @@ from tasks.stores import opened
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.deep_archive import Change
+    from tiering.lifecycle.deep_archive import RestoreChange
     from tiering.stores.ledger.objects import ObjectRecord
 
 AVAILABLE_EVENT, GONE_EVENT = "tiering.object.available", "tiering.object.archived-again"
@@ -42,7 +42,7 @@ def request_restores(
 
 
 @task(name="poll restores", **EFFECT)
-def poll_restores(now: datetime, owner: str) -> list[Change]:
+def poll_restores(now: datetime, owner: str) -> list[RestoreChange]:
     """Poll each restore in progress once."""
     from tiering.lifecycle import deep_archive, install
 
@@ -51,7 +51,7 @@ def poll_restores(now: datetime, owner: str) -> list[Change]:
         return deep_archive.poll(stores, now, owner)
 
 
-def report_changes(changes: Sequence[Change]) -> None:
+def report_changes(changes: Sequence[RestoreChange]) -> None:
     """Emit an event per change, which automations can forward, and publish all changes."""
     for change in changes:
         record = change.record

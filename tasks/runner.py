@@ -13,7 +13,7 @@ from prefect.context import FlowRunContext
 from prefect.futures import PrefectFuture
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.settings import load_settings
 
 
@@ -40,7 +40,7 @@ class ThreadsOrDask(TaskRunner[Any]):
         settings = load_settings()
         if settings.dask_scheduler is None:
             # A submitted step occupies a thread while it waits for the step before it, so each needs its own.
-            return self._closing.enter_context(ThreadPoolTaskRunner(max_workers=settings.fan_out * len(Step)))
+            return self._closing.enter_context(ThreadPoolTaskRunner(max_workers=settings.fan_out * len(MoveStep)))
         from prefect_dask.task_runners import DaskTaskRunner  # 1 s, paid only by those who use it
 
         return self._closing.enter_context(DaskTaskRunner(address=settings.dask_scheduler))

@@ -19,8 +19,8 @@ from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
-    from tiering.access.preload.plan.model import Prediction
-    from tiering.access.warm.warming import Warmed
+    from tiering.access.preload.plan.model import KeyPrediction
+    from tiering.access.warm.warming import WarmingResult
 
 
 def closed(market: str, now: datetime) -> str:
@@ -32,7 +32,7 @@ def closed(market: str, now: datetime) -> str:
 
 
 @task(name="predict keys", **PLAN)
-def predict_keys(now: datetime) -> tuple[Prediction, ...]:
+def predict_keys(now: datetime) -> tuple[KeyPrediction, ...]:
     """Predict the next reads with the deployed model; empty if there is none."""
     from tiering.access.preload import model as preload
 
@@ -42,7 +42,9 @@ def predict_keys(now: datetime) -> tuple[Prediction, ...]:
 
 @task(name="warm cache", task_run_name="{mode} {market}", **EFFECT)
 @watched()
-def warm_market(market: str, mode: str, now: datetime, predicted: Sequence[Prediction], dry_run: bool) -> Warmed:
+def warm_market(
+    market: str, mode: str, now: datetime, predicted: Sequence[KeyPrediction], dry_run: bool
+) -> WarmingResult:
     """Load the keys that are worth their memory, and fail if one cannot be. A retry loads only those still missing."""
     from tiering.access.plan.warming import Mode
     from tiering.access.warm import warming
@@ -57,7 +59,7 @@ def warm_market(market: str, mode: str, now: datetime, predicted: Sequence[Predi
     return failed_if(problem, warmed)
 
 
-def show_warmed(warmed: Warmed) -> None:
+def show_warmed(warmed: WarmingResult) -> None:
     """Publish what failed, what was loaded, best first, and what did not fit; each with its reason."""
     rows = [
         {

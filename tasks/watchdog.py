@@ -30,7 +30,7 @@ from tiering.settings import load_watchdog_settings
 from tiering.stores import activity
 
 if TYPE_CHECKING:
-    from tiering.monitor.watchdog import Watchdog
+    from tiering.monitor.watchdog import ProgressWatchdog
 
 log = logging.getLogger("tiering")
 
@@ -56,14 +56,14 @@ def watched() -> Iterator[None]:
 
 
 @functools.lru_cache(maxsize=256)
-def _watchdog_of(run_id: UUID, attempt: int) -> Watchdog | None:
+def _watchdog_of(run_id: UUID, attempt: int) -> ProgressWatchdog | None:
     """Return the watchdog of one attempt of a run in this process, or None if the setting disables it."""
-    from tiering.monitor.watchdog import Watchdog
+    from tiering.monitor.watchdog import ProgressWatchdog
 
     if not (seconds := load_watchdog_settings().no_progress_seconds):
         return None
     give_up = functools.partial(_exit_in, copy_context()) if _has_own_process() else _keep_waiting
-    return Watchdog(runtime.flow_run.flow_name or runtime.task_run.task_name, seconds, give_up)
+    return ProgressWatchdog(runtime.flow_run.flow_name or runtime.task_run.task_name, seconds, give_up)
 
 
 def _has_own_process() -> bool:

@@ -15,7 +15,7 @@ import pytest
 from tests.wait import wait_until
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, bare_environment, chown_to_nobody, run_tool, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, run_tool, spawn, stop
 
 MAJORS = (15, 16, 17)
 OPTIONS = ("--username", "tiering", "--auth", "trust", "--no-sync", "--encoding", "UTF8", "--locale", "C.UTF-8")
@@ -32,11 +32,11 @@ def older_postgres(major: int, parent: Path | None = None, *options: str) -> Ite
         closing.callback(shutil.rmtree, directory, ignore_errors=True)
         chown_to_nobody([directory])
         data, log, port, home = directory / "data", directory / "log", choose_port(set()), bare_environment(directory)
-        run_tool(Command("initdb", [programs / "initdb", "-D", data, *OPTIONS], log, home, directory, True))
+        run_tool(ServerCommand("initdb", [programs / "initdb", "-D", data, *OPTIONS], log, home, directory, True))
         settings = [f"port={port}", f"unix_socket_directories={directory}", "track_commit_timestamp=on", "fsync=off"]
         words = [programs / "postgres", "-D", data, *(word for setting in settings for word in ("-c", setting))]
         words += options
-        closing.callback(stop, spawn(Command("postgres", words, log, home, directory, True)), signal.SIGINT, 60.0)
+        closing.callback(stop, spawn(ServerCommand("postgres", words, log, home, directory, True)), signal.SIGINT, 60.0)
 
         def ask(statement: str) -> bool:
             with contextlib.suppress(psycopg2.OperationalError, psycopg2.errors.DuplicateDatabase):

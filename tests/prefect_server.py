@@ -16,7 +16,7 @@ from prefect.logging.handlers import APILogWorker
 from deployments.runtime.prefect_settings import QUIET, SERVER_TUNING, minimal_ca_bundle
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, inherited_environment, spawn, stop, wait_ready
+from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop, wait_ready
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ def serve(stack: Stack, database: str = "prefect", **settings: str) -> Iterator[
     server = {"PREFECT_SERVER_DATABASE_CONNECTION_URL": url, **SERVER_TUNING, **settings}
     arguments = [sys.executable, "-m", "prefect", "server", "start", "--host", "127.0.0.1", "--port", str(port)]
     log = stack.directory / "logs" / "prefect-server.log"
-    process = spawn(Command("prefect-server", arguments, log, inherited_environment() | client | server))
+    process = spawn(ServerCommand("prefect-server", arguments, log, inherited_environment() | client | server))
     try:
         wait_ready("prefect-server", process, log, lambda: _is_healthy(port))
         yield Server(process.pid, client)

@@ -13,7 +13,7 @@ import pytest
 from dotenv import dotenv_values
 
 from tiering.embedded.errors import StackError
-from tiering.embedded.state import State, env_line
+from tiering.embedded.state import StackState, env_line
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT, command_of
 from tiering.settings import load_settings, read_policies
@@ -77,15 +77,15 @@ def test_two_projects_that_start_at_once_choose_two_ports(tmp_path: Path) -> Non
         port = found.getsockname()[1]
     # Nothing listens yet when the second chooses; the first is still running, like `make up` before its server is up.
     code = (
-        "import sys; from pathlib import Path; from tiering.embedded.state import State\n"
-        f"print(State(Path(sys.argv[1])).port('prefect-server', {port}), flush=True); sys.stdin.read()"
+        "import sys; from pathlib import Path; from tiering.embedded.state import StackState\n"
+        f"print(StackState(Path(sys.argv[1])).port('prefect-server', {port}), flush=True); sys.stdin.read()"
     )
     chosen = []
     first = subprocess.Popen([sys.executable, "-c", code, _made(tmp_path / "a")], stdin=-1, stdout=-1, text=True)
     try:
         assert first.stdout
         chosen.append(int(first.stdout.readline()))
-        chosen.append(State(Path(_made(tmp_path / "b"))).port("prefect-server", port))
+        chosen.append(StackState(Path(_made(tmp_path / "b"))).port("prefect-server", port))
     finally:
         first.communicate()
     assert chosen[0] == port

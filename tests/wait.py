@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tiering.embedded.progress import POLL_SECONDS, WORK_SECONDS_MAX, Progress
+from tiering.embedded.progress import POLL_SECONDS, WORK_SECONDS_MAX, WaitProgress
 
 T = TypeVar("T")
 LOOP_SECONDS = 0.01
@@ -21,8 +21,8 @@ IDLE_SECONDS_MAX = 120.0
 """Longer than a minute, the longest interval of any timer that a test may wait for."""
 
 
-def _progress(work_seconds_max: float = WORK_SECONDS_MAX) -> Progress:
-    return Progress(lambda: [os.getpid()], idle_seconds_max=IDLE_SECONDS_MAX, work_seconds_max=work_seconds_max)
+def _progress(work_seconds_max: float = WORK_SECONDS_MAX) -> WaitProgress:
+    return WaitProgress(lambda: [os.getpid()], idle_seconds_max=IDLE_SECONDS_MAX, work_seconds_max=work_seconds_max)
 
 
 def wait_until(test: Callable[[], T], what: str = "", work_seconds_max: float = WORK_SECONDS_MAX) -> T:
@@ -62,7 +62,7 @@ def run_program(
     """Run a program to its end, whatever its exit code; AssertionError when it hangs."""
     options: dict[str, Any] = {"cwd": directory, "env": environment, "text": True}
     with subprocess.Popen(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options) as program:
-        progress = Progress(lambda: [program.pid])
+        progress = WaitProgress(lambda: [program.pid])
         while True:
             try:
                 out, err = program.communicate(timeout=POLL_SECONDS)

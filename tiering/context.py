@@ -20,12 +20,12 @@ from tiering import errors
 
 if TYPE_CHECKING:
     from tiering.model import Dataset, Policies
-    from tiering.policy.lint import Check, Finding
+    from tiering.policy.lint import Check, LintFinding
     from tiering.settings import Settings
     from tiering.stores.opening import Stores
 
 _open: ContextVar[Stores | None] = ContextVar("stores", default=None)
-_kept: ContextVar[_Kept | None] = ContextVar("kept_stores", default=None)
+_kept: ContextVar[_IdleStores | None] = ContextVar("kept_stores", default=None)
 
 
 def load_policies(file: Path) -> Policies:
@@ -39,7 +39,7 @@ def load_policies(file: Path) -> Policies:
     return _parse(read_policies(file), str(file))
 
 
-def lint_policies(file: Path, *more: Check) -> list[Finding]:
+def lint_policies(file: Path, *more: Check) -> list[LintFinding]:
     """Return what `tiering policies lint` and `tiering doctor` report about a policy file.
 
     `more` are the checks that need a feature's code.
@@ -105,7 +105,7 @@ def reusing_stores() -> Iterator[None]:
 
     This includes the calls in threads that have a copy of this context, as Prefect's have.
     """
-    kept = _Kept()
+    kept = _IdleStores()
     token = _kept.set(kept)
     try:
         yield
@@ -114,7 +114,7 @@ def reusing_stores() -> Iterator[None]:
         kept.close()
 
 
-class _Kept:
+class _IdleStores:
     """Open stores between two uses. Each is lent to one thread at a time, so threads do not compete for connections."""
 
     def __init__(self) -> None:

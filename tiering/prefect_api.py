@@ -52,7 +52,7 @@ _blocks: dict[tuple[str, str], tuple[float, str]] = {}
 
 
 @dataclass(frozen=True)
-class Server:
+class PrefectServer:
     """A Prefect server or Prefect Cloud workspace. `variables` has some of VARIABLES, including the URL."""
 
     variables: Mapping[str, str] = field(repr=False)
@@ -231,7 +231,7 @@ class Server:
         return httpx.Client(headers=headers, verify=tls, follow_redirects=True, limits=limits)
 
 
-def find_server(given: Mapping[str, str]) -> Server | None:
+def find_server(given: Mapping[str, str]) -> PrefectServer | None:
     """Complete these variables from Prefect's own configuration files; None if no source has a URL."""
     home = Path(given.get("PREFECT_HOME", "~/.prefect")).expanduser()
     files = (Path(given.get("PREFECT_PROFILES_PATH", home / "profiles.toml")), "pyproject.toml", "prefect.toml")
@@ -242,7 +242,7 @@ def find_server(given: Mapping[str, str]) -> Server | None:
     variables = {name: str(value) for name in VARIABLES if (value := given.get(name, found.get(name)))}
     if is_embedded(given):
         variables.pop(CERT_FILE, None)  # it has one certificate, which no HTTPS server uses
-    return Server(variables) if URL in variables else None
+    return PrefectServer(variables) if URL in variables else None
 
 
 def _read_toml(file: Path) -> dict[str, Any]:
@@ -254,7 +254,7 @@ def _read_toml(file: Path) -> dict[str, Any]:
 
 def ui_address(url: str) -> str:
     """Return the address of the UI that belongs to an API's URL, without credentials."""
-    cloud, address = r"api\.(prefect\.cloud)/api/accounts/(.*)/workspaces/", Server({URL: url}).address
+    cloud, address = r"api\.(prefect\.cloud)/api/accounts/(.*)/workspaces/", PrefectServer({URL: url}).address
     return re.sub(cloud, r"app.\1/account/\2/workspace/", address).removesuffix("/api")
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from tiering import errors
 from tiering.launch import PROJECT
 from tiering.model import Dataset, Form, Policies
-from tiering.policy.lint import Finding, PolicyFile, Severity
-from tiering.policy.reader import Key
+from tiering.policy.lint import LintFinding, LintSeverity, PolicyFile
+from tiering.policy.reader import PolicyKey
 from tiering.settings import read_text
 
 SHIPPED = Path(PROJECT, "deployments", "schema")
@@ -27,7 +27,10 @@ def read_schema(policies: Policies, dataset: Dataset) -> str:
     """
     if not dataset.schema:
         return shipped_script(dataset.name) if is_shipped_table(dataset) else ""
-    path, at = Path(policies.file).parent / dataset.schema, Key(policies.file) / "datasets" / dataset.name / "schema"
+    path, at = (
+        Path(policies.file).parent / dataset.schema,
+        PolicyKey(policies.file) / "datasets" / dataset.name / "schema",
+    )
     try:
         script = read_text(path)
     except OSError as exc:
@@ -39,13 +42,15 @@ def read_schema(policies: Policies, dataset: Dataset) -> str:
     return script
 
 
-def lint_schemas(policy: PolicyFile) -> Iterator[Finding]:
+def lint_schemas(policy: PolicyFile) -> Iterator[LintFinding]:
     """Report the `schema:` files that cannot be read."""
     for dataset in policy.policies.datasets:
         try:
             read_schema(policy.policies, dataset)
         except errors.PolicyError as exc:
-            yield Finding(Severity.PROBLEM, f"datasets.{dataset.name}.schema", "schema_file", exc.cause, exc.hint)
+            yield LintFinding(
+                LintSeverity.PROBLEM, f"datasets.{dataset.name}.schema", "schema_file", exc.cause, exc.hint
+            )
 
 
 @cache

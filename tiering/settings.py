@@ -441,7 +441,7 @@ def read_block(variable: str, reference: str, env_file: Path | None = None) -> s
     return value
 
 
-def load_prefect_server(env_file: Path | None = None) -> prefect_api.Server | None:
+def load_prefect_server(env_file: Path | None = None) -> prefect_api.PrefectServer | None:
     """Find the Prefect server as Prefect does: in the environment, `.env`, prefect.toml, or the active profile."""
     lines, exported = read_variables(env_file)
     if prefect_api.is_embedded(lines) and exported.get(prefect_api.URL, "") not in ("", lines[prefect_api.URL]):
@@ -449,7 +449,7 @@ def load_prefect_server(env_file: Path | None = None) -> prefect_api.Server | No
     return prefect_api.find_server(lines | exported)
 
 
-def require_prefect_server() -> prefect_api.Server:
+def require_prefect_server() -> prefect_api.PrefectServer:
     """Like `load_prefect_server`, but raise SettingsError if there is none."""
     if (server := load_prefect_server()) is None:
         hint = "Set it in the environment, `.env` or Prefect's profile, or run `tiering up` for an embedded server."

@@ -13,7 +13,7 @@ from pathlib import Path
 from tiering import errors
 from tiering.launch import PROJECT
 from tiering.model import Dataset, Form
-from tiering.policy.lint import Finding, PolicyFile, Severity
+from tiering.policy.lint import LintFinding, LintSeverity, PolicyFile
 from tiering.policy.suites import SIZE_BYTES_MAX, Suite, parse_suite
 from tiering.settings import read_text
 
@@ -63,24 +63,24 @@ def remedy_for(dataset: Dataset) -> str:
     return f"Copy the shipped suite, correct the copy, and write its path in datasets.{dataset.name}.suite."
 
 
-def bad_suite(dataset: Dataset, problem: str) -> Finding:
+def bad_suite(dataset: Dataset, problem: str) -> LintFinding:
     """Build lint's finding for an expectation that cannot run."""
     text = f"{suite_path(dataset)}: {problem}"
-    return Finding(Severity.PROBLEM, f"datasets.{dataset.name}.suite", "bad_suite", text, remedy_for(dataset))
+    return LintFinding(LintSeverity.PROBLEM, f"datasets.{dataset.name}.suite", "bad_suite", text, remedy_for(dataset))
 
 
-def lint_suite_files(policy: PolicyFile) -> Iterator[Finding]:
+def lint_suite_files(policy: PolicyFile) -> Iterator[LintFinding]:
     """Report unreadable suites, and shipped ones that need undeclared fields. `trial.lint_suites` does the rest."""
     for dataset in policy.policies.datasets:
         key = f"datasets.{dataset.name}.suite"
         if dataset.form is Form.FILES and dataset.suite != "default":
-            yield Finding(Severity.WARNING, key, "unused_suite", "files have no checkpoint", "Remove the key.")
+            yield LintFinding(LintSeverity.WARNING, key, "unused_suite", "files have no checkpoint", "Remove the key.")
         if dataset.form is Form.FILES or (dataset.state != "moves" and not dataset.suite_file):
             continue
         try:
             suite = load_suite(dataset)
         except errors.PolicyError as exc:
-            yield Finding(Severity.PROBLEM, key, "bad_suite", f"{exc.subject}: {exc.cause}", exc.hint)
+            yield LintFinding(LintSeverity.PROBLEM, key, "bad_suite", f"{exc.subject}: {exc.cause}", exc.hint)
             continue
         if dataset.form is Form.DOCUMENTS and not dataset.suite_file:
             declared = ["_id", dataset.time_column, *(field.name for field in dataset.fields)]

@@ -23,7 +23,7 @@ SOURCE = "arch"
 CREDIT = "the Python package arch, by Kevin Sheppard"
 
 
-class Bar(NamedTuple):
+class DailyBar(NamedTuple):
     """One trading day of one index, with the digits of the source file."""
 
     symbol: str
@@ -35,7 +35,7 @@ class Bar(NamedTuple):
     volume: int
 
 
-def read(*symbols: str) -> list[Bar]:
+def read(*symbols: str) -> list[DailyBar]:
     """Read the package's CSV files. The package is not imported: that takes seconds.
 
     Raises:
@@ -50,11 +50,11 @@ def read(*symbols: str) -> list[Bar]:
             for row in csv.DictReader(file):
                 month, day, year = map(int, row["Date"].split("/"))
                 opened, high, low, close = (Decimal(row[name]) for name in ("Open", "High", "Low", "Close"))
-                bars.append(Bar(symbol, date(year, month, day), opened, high, low, close, int(row["Volume"])))
+                bars.append(DailyBar(symbol, date(year, month, day), opened, high, low, close, int(row["Volume"])))
     return bars
 
 
-def load(stores: Stores, dataset: str, bars: Sequence[Bar], directory: Path, source: str = SOURCE) -> None:
+def load(stores: Stores, dataset: str, bars: Sequence[DailyBar], directory: Path, source: str = SOURCE) -> None:
     """Write bars to a CSV file, and load it as `tiering load` does."""
     path = directory / f"{dataset}.{source}.csv"
     with path.open("w", newline="", encoding="utf-8") as file:
@@ -71,12 +71,12 @@ def select(table: str) -> str:
     )
 
 
-def query_all(stores: Stores) -> list[Bar]:
+def query_all(stores: Stores) -> list[DailyBar]:
     """Read the index bars of all tiers with one query."""
-    return [Bar(**row) for row in query(stores, select(INDEX)).to_pylist()]
+    return [DailyBar(**row) for row in query(stores, select(INDEX)).to_pylist()]
 
 
-def require_equal(found: Iterable[Bar], source: Sequence[Bar], what: str) -> None:
+def require_equal(found: Iterable[DailyBar], source: Sequence[DailyBar], what: str) -> None:
     """Check that every bar of the source is there exactly once, with the same digits, and that no other is."""
     bars = sorted(found)
     if len(bars) != len(source):

@@ -7,10 +7,10 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from deployments.demo import terminal
-from deployments.demo.expectations import AUDIT, CHARTS, NEWS, Expected
+from deployments.demo.expectations import AUDIT, CHARTS, NEWS, DemoExpectations
 from deployments.demo.report import Broken
 from tiering.erasure import api as erase
-from tiering.erasure.plan import ErasureRefused, Person
+from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import places
 from tiering.model import StorageClass, Tier, Unit
@@ -88,13 +88,13 @@ def show_tiers(stores: Stores) -> None:
     terminal.table(("units of", *Tier, "rows in warm and cold"), lines)
 
 
-def erase_person(stores: Stores, expected: Expected, now: datetime) -> tuple[str, str]:
+def erase_person(stores: Stores, expected: DemoExpectations, now: datetime) -> tuple[str, str]:
     """Erase one user: first expect a refusal because of an object lock, then erase everything that is not locked.
 
     Returns:
         A description of the refusal, and one of the certificate.
     """
-    person, reason = Person(expected.person), "demo: the user's request"
+    person, reason = DataSubject(expected.person), "demo: the user's request"
     try:
         erase.erase(stores, person, reason, "demo", now)
     except ErasureRefused as exc:

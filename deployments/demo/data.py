@@ -27,7 +27,7 @@ HOUR = "%Y-%m-%dT%H"
 
 
 @dataclass(frozen=True)
-class Inventory:
+class RowInventory:
     """The row count and an order-independent hash of the rows, for each dataset and hour."""
 
     groups: Mapping[tuple[str, str], tuple[int, int]]
@@ -46,7 +46,7 @@ def install(stores: Stores, now: datetime) -> None:
         prepare_units(stores, dataset, now)
 
 
-def seed(stores: Stores, now: datetime) -> list[seeding.Seeded]:
+def seed(stores: Stores, now: datetime) -> list[seeding.SeedResult]:
     """Do what `tiering seed --class …` does for each class."""
     return [
         seeded
@@ -82,7 +82,7 @@ def insert_late(stores: Stores, units: Sequence[Unit], count: int) -> None:
 # -- checks -----------------------------------------------------------------------------------------------------
 
 
-def take_inventory(stores: Stores) -> Inventory:
+def take_inventory(stores: Stores) -> RowInventory:
     """Count and hash every row of every dataset, through one SELECT over all tiers."""
     groups: dict[tuple[str, str], tuple[int, int]] = {}
     for dataset in select_datasets(stores.policies):
@@ -101,7 +101,7 @@ def take_inventory(stores: Stores) -> Inventory:
         )
         for row in answer.to_pylist():
             groups[dataset.name, row["hour"]] = (row["n"], int(row["h"]))
-    return Inventory(groups)
+    return RowInventory(groups)
 
 
 def require_quarantined(stores: Stores, expected: Mapping[Unit, str]) -> None:
@@ -153,7 +153,7 @@ def require_cold(stores: Stores, dataset: str, last: date) -> None:
         raise Broken(f"{dataset} is in {', '.join(sorted(homes)) or 'the hot tier'}, not only in the cold tier")
 
 
-def require_nothing_lost(stores: Stores, before: Inventory, expected: Inventory) -> tuple[int, int]:
+def require_nothing_lost(stores: Stores, before: RowInventory, expected: RowInventory) -> tuple[int, int]:
     """Check that every row is still present, once and unchanged, unless the ledger has its unit as expired.
 
     `before` was taken before any move; `expected` before the second round of moves, with the late rows.

@@ -15,7 +15,7 @@ from typing import Any
 
 from deployments.demo.report import Broken
 from tiering.ingest.seed import documents, users
-from tiering.ingest.seed.api import SEEDABLE, Scale, units_of
+from tiering.ingest.seed.api import SEEDABLE, SeedScale, units_of
 from tiering.ingest.seed.samples import SHAPES, user_name
 from tiering.lifecycle.plan.compliance import subject_path
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier, Unit
@@ -46,7 +46,7 @@ class Impossible(Broken):
 
 
 @dataclass(frozen=True, slots=True)
-class Expected:
+class DemoExpectations:
     """The units and the user that the scenes use, and the expected results.
 
     Attributes:
@@ -67,12 +67,12 @@ class Expected:
     charts: Counter[StorageClass]
 
 
-def scale_of(data_class: str) -> Scale:
+def scale_of(data_class: str) -> SeedScale:
     """Return how much history a class gets; except for market data, one unit per age range is enough."""
-    return Scale(SYMBOLS, DAYS if data_class == "market_data" else 1, None, SEED)
+    return SeedScale(SYMBOLS, DAYS if data_class == "market_data" else 1, None, SEED)
 
 
-def expect(policies: Policies, now: datetime) -> Expected:
+def expect(policies: Policies, now: datetime) -> DemoExpectations:
     """Compute the expectations for a demo that runs at `now`.
 
     Raises:
@@ -82,7 +82,7 @@ def expect(policies: Policies, now: datetime) -> Expected:
     expired = _some(bars, Tier.EXPIRED, 2)
     warm, cold = _some(bars, Tier.WARM, 2), _some(bars, Tier.COLD, 1)
     person, places = _choose_person(policies, now)
-    return Expected(
+    return DemoExpectations(
         bad_bars=warm[-1],
         bad_news=_some(news, Tier.WARM, 1)[-1],
         held=expired[0],
@@ -158,7 +158,7 @@ def _people(dataset: Dataset, unit: Unit, now: datetime) -> frozenset[str]:
     return frozenset(filter(None, names))
 
 
-def _documents(dataset: Dataset, unit: Unit, now: datetime, scale: Scale) -> Iterator[dict[str, Any]]:
+def _documents(dataset: Dataset, unit: Unit, now: datetime, scale: SeedScale) -> Iterator[dict[str, Any]]:
     for number in range(max(1, round(SHAPES[dataset.name][1] * scale.symbols))):
         yield documents.make_document(dataset, unit, number, now, (scale.symbols, scale.users), SEED)
 

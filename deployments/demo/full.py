@@ -8,8 +8,8 @@ from decimal import Decimal
 from typing import Any
 
 from deployments.demo import bars, classes, data, masters, recovery, regions
-from deployments.demo.expectations import DAYS, RELEASED, SEED, SYMBOLS, WAVES, Expected, expect
-from deployments.demo.report import Report
+from deployments.demo.expectations import DAYS, RELEASED, SEED, SYMBOLS, WAVES, DemoExpectations, expect
+from deployments.demo.report import DemoReport
 from deployments.demo.runs import Demo
 from deployments.demo.terminal import say, step
 from tiering.lifecycle import api as lifecycle
@@ -25,7 +25,7 @@ def play(demo: Demo) -> None:
     Raises:
         Broken: a result differs from what was expected.
     """
-    expected, report = expect(demo.stores.policies, demo.now), Report()
+    expected, report = expect(demo.stores.policies, demo.now), DemoReport()
     source = _load(demo)
     before, with_late = _move(demo, expected, report)
     later = demo.now + timedelta(days=3)  # past the undo window and the grace period
@@ -49,7 +49,7 @@ def play(demo: Demo) -> None:
     report.show()
 
 
-def _load(demo: Demo) -> list[bars.Bar]:
+def _load(demo: Demo) -> list[bars.DailyBar]:
     step(f"Seed history of all classes: {SYMBOLS} symbols, {DAYS} days per age range, seed {SEED}")
     data.install(demo.stores, demo.now)
     for seeded in data.seed(demo.stores, demo.now):
@@ -58,12 +58,14 @@ def _load(demo: Demo) -> list[bars.Bar]:
     source, one = bars.read(bars.SP500, bars.NASDAQ), Decimal(1)
     bars.load(demo.stores, bars.INDEX, source, demo.place)
     # Ages count back from the newest row: with a bar of today, all the others are old enough for the lake.
-    bars.load(demo.stores, bars.INDEX, [bars.Bar("^DEMO", demo.now.date(), one, one, one, one, 0)], demo.place, "demo")
+    bars.load(
+        demo.stores, bars.INDEX, [bars.DailyBar("^DEMO", demo.now.date(), one, one, one, one, 0)], demo.place, "demo"
+    )
     say(f"{len(source):,} bars. Source: {bars.CREDIT}.")
     return source
 
 
-def _move(demo: Demo, expected: Expected, report: Report) -> tuple[data.Inventory, data.Inventory]:
+def _move(demo: Demo, expected: DemoExpectations, report: DemoReport) -> tuple[data.RowInventory, data.RowInventory]:
     """Run every transition, with bad units, a hold and late rows; return the inventory without and with these rows."""
     stores, bad, bad_news, held = demo.stores, expected.bad_bars, expected.bad_news, expected.held
     step("Add faults: a low above its high, a sentiment of 7.5, a legal hold past the retention")
@@ -98,7 +100,7 @@ def _move(demo: Demo, expected: Expected, report: Report) -> tuple[data.Inventor
     return before, with_late
 
 
-def _check_classes(demo: Demo, expected: Expected, later: datetime) -> None:
+def _check_classes(demo: Demo, expected: DemoExpectations, later: datetime) -> None:
     step("Query cold documents; read object locks and storage classes from the object store")
     say(classes.query_cold_news(demo.stores))
     say(classes.require_lock(demo.stores))
@@ -128,7 +130,7 @@ def _scale_and_fail_over(demo: Demo) -> None:
     regions.lose_region(demo.place / "regions")
 
 
-def _run(demo: Demo, report: Report, wave: Sequence[tuple[str, str]], at: datetime) -> None:
+def _run(demo: Demo, report: DemoReport, wave: Sequence[tuple[str, str]], at: datetime) -> None:
     """Run deployments concurrently, as their schedules would, and record what they did."""
     step(f"Run {' and '.join(dict.fromkeys(flow for flow, _ in wave))} as of {at:%Y-%m-%d %H:%M} UTC")
     wanted: dict[str, dict[str, Any]] = {f"{flow}/{name}": {"at": at.isoformat()} for flow, name in wave}

@@ -19,7 +19,7 @@ from tiering.settings import Settings
 USERS = 300
 
 
-class Sessions:
+class SessionApplication:
     """An application that reads and then updates one user's session after another."""
 
     def __init__(self, access: SyncAccess) -> None:
@@ -48,7 +48,7 @@ def scale_redis(settings: Settings) -> None:
     """Add a master and remove it again, and print a line for each step."""
     policies = load_policies(settings.policies)
     with open_sync_access(settings, policies=policies) as access, ThreadPoolExecutor(1, "sessions") as pool:
-        sessions = Sessions(access)
+        sessions = SessionApplication(access)
         work = pool.submit(sessions.work)
         try:
             masters = scaling.inspect(RedisStore(settings), datetime.now(UTC)).nodes

@@ -17,10 +17,10 @@ from tiering.backup.catalogue import Catalogue, open_catalogue
 from tiering.backup.mongo import oplog
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.postgres import take as backup_postgres
-from tiering.backup.postgres.wal.stream import Receiver
+from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.redis import take as backup_redis
 from tiering.backup.sources import database_of
-from tiering.embedded.progress import Progress
+from tiering.embedded.progress import WaitProgress
 from tiering.model.backup import Backup, BackupKind, StoreName, lsn_number
 from tiering.model.text import format_bytes
 from tiering.recovery import baseline, evidence
@@ -59,21 +59,21 @@ def show_drill(catalogue: Catalogue, settings: Settings) -> list[dict[str, Any]]
 
 
 @dataclass
-class Archiving:
+class ArchivingPlatform:
     """A platform with WAL archiving and the heartbeat running."""
 
     stores: Stores
     settings: Settings
     catalogue: Catalogue
     heart: HeartbeatWriter
-    receiver: Receiver
+    receiver: WalReceiver
 
     def await_archived(self) -> None:
         """Wait until the backup bucket has the WAL up to a commit that is later than this call."""
         self.await_heartbeats(2)
         with self.stores.hot.transaction("read", "WAL position", read_only=True) as connection:
             flushed = lsn_number(fetch(connection, "SELECT pg_current_wal_flush_lsn()::text")[0][0])
-        progress = Progress(list, lambda: self.receiver.progress.stored)
+        progress = WaitProgress(list, lambda: self.receiver.progress.stored)
         if cause := progress.wait(lambda: self.receiver.progress.stored >= flushed):
             raise Broken(f"WAL archiving has stalled, {cause}: {self.receiver.progress}")
 
@@ -81,20 +81,20 @@ class Archiving:
         """Wait until every store has acknowledged this many further heartbeats."""
         due = (self.heart.last.seq if self.heart.last else 0) + count
         lanes = [lane for lane in self.heart.lanes if lane.ledger.every.total_seconds() <= 1]
-        progress = Progress(list, lambda: [lane.acknowledged for lane in lanes])
+        progress = WaitProgress(list, lambda: [lane.acknowledged for lane in lanes])
         if cause := progress.wait(lambda: all(lane.acknowledged and lane.acknowledged.seq >= due for lane in lanes)):
             problems = "; ".join(lane.problem for lane in self.heart.lanes)
             raise Broken(f"the heartbeat has stalled, {cause}: {problems}")
 
 
 @contextmanager
-def archiving(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterator[Archiving]:
+def archiving(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterator[ArchivingPlatform]:
     """Run the heartbeat and the archivers in this process, as `tiering heartbeat` and `tiering stream` do."""
     catalogue = open_catalogue(settings)
     site = site_of(settings, read_policies(settings.policies))
     baseline.keep(catalogue.vault, baseline.take(stores, site, datetime.now(UTC)))
     stop = threading.Event()
-    receiver = Receiver(catalogue, settings.hot_pg_url, "main")
+    receiver = WalReceiver(catalogue, settings.hot_pg_url, "main")
     threads = [threading.Thread(target=receiver.run, args=(stop,), daemon=True)]
     if with_oplog:
         arguments, options = (catalogue, settings.hot_mongo_url, "main"), {"clock": _now, "stop": stop}
@@ -104,7 +104,7 @@ def archiving(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterat
         for thread in threads:
             thread.start()
         try:
-            yield Archiving(stores, settings, catalogue, heart, receiver)
+            yield ArchivingPlatform(stores, settings, catalogue, heart, receiver)
         finally:
             stop.set()
             for thread in threads:
@@ -114,7 +114,7 @@ def archiving(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterat
 # -- the full demo --------------------------------------------------------------------------------------------------
 
 
-def back_up(archive: Archiving) -> None:
+def back_up(archive: ArchivingPlatform) -> None:
     """Take a full backup of every store, and print a line for each."""
     settings = archive.settings
     assert settings.hot_mongo_url is not None
@@ -134,7 +134,7 @@ def _describe(backup: Backup) -> str:
     return f"{backup.store}: {backup.backup_id}: {sizes}, {seconds:.1f} s"
 
 
-def corrupt_and_restore(archive: Archiving) -> None:
+def corrupt_and_restore(archive: ArchivingPlatform) -> None:
     """Corrupt a row, restore to the time before that on a temporary server, and repair the row from there."""
     hot = archive.stores.hot
     archive.await_heartbeats(2)

@@ -11,7 +11,7 @@ from pathlib import Path
 from deployments.demo.report import Broken
 from deployments.demo.terminal import say
 from tiering.embedded import Stack
-from tiering.embedded.progress import Progress
+from tiering.embedded.progress import WaitProgress
 from tiering.embedded.regions import RegionStack
 from tiering.errors import HeldError, TieringError
 from tiering.model.regions import RegionPolicy, Role, Switch
@@ -38,7 +38,7 @@ TAKEN_MIN = 200
 STORES = POSTGRESQL, MONGODB, REDIS = "postgresql/main", "mongodb/main", "redis/main"
 
 
-class Orders:
+class OrderApplication:
     """An application that writes numbered orders to every store of a region."""
 
     def __init__(self, settings: Settings) -> None:
@@ -74,7 +74,7 @@ class Orders:
             self._cache.set(f"order:{number}", number)
         self.taken[REDIS][number] = datetime.now(UTC)
 
-    def missing_from(self, others: Orders) -> dict[str, set[int]]:
+    def missing_from(self, others: OrderApplication) -> dict[str, set[int]]:
         """Return, by store, the orders that another region has acknowledged and that are missing here."""
         with closing(self):
             with self._database.transaction("read", "orders", read_only=True) as connection:
@@ -99,7 +99,7 @@ def lose_region(place: Path) -> None:
         start_embedded_regions(home, policy, env)
         settings = load_settings(env)
         say(f"{OLD} is the primary, {NEW} has a replica of every store, {policy.witness} is the witness")
-        orders = Orders(settings)
+        orders = OrderApplication(settings)
         application = threading.Thread(target=orders.take, daemon=True)
         with (
             open_stores(settings, parse_policies(POLICIES, str(file))) as stores,
@@ -115,7 +115,7 @@ def lose_region(place: Path) -> None:
         say(f"{OLD} is killed, every server at once, while an application writes")
         switch = _fail_over(settings, policy)
         seconds = sum(taken for _, taken in switch.seconds)
-        survivor = Orders(RegionStack(home, NEW).settings())
+        survivor = OrderApplication(RegionStack(home, NEW).settings())
         say(f"{NEW} takes writes after {seconds:.1f} s")
         say(f"orders that survived: {_count(orders, survivor, switch)}")
         try:
@@ -138,7 +138,7 @@ def _fail_over(settings: Settings, policy: RegionPolicy) -> Switch:
         return one.run(plan, candidate, "the demo", datetime.now(UTC))
 
 
-def _count(orders: Orders, survivor: Orders, switch: Switch) -> str:
+def _count(orders: OrderApplication, survivor: OrderApplication, switch: Switch) -> str:
     """Count the surviving orders, and check that none is missing from before the point that the failover reported."""
     counts = []
     reached = dict(switch.reached)
@@ -163,5 +163,5 @@ def _await_replicas(settings: Settings, policy: RegionPolicy, region: str) -> No
 
 
 def _wait(is_done: Callable[[], bool], markers: Callable[[], object], what: str) -> None:
-    if cause := Progress(list, lambda: [markers()]).wait(is_done):
+    if cause := WaitProgress(list, lambda: [markers()]).wait(is_done):
         raise Broken(f"gave up waiting until {what}: {cause}")

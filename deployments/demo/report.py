@@ -18,7 +18,7 @@ class Broken(Exception):
 
 
 @dataclass
-class Totals:
+class TransitionTotals:
     """The sums over all runs of one transition."""
 
     units: int = 0
@@ -33,10 +33,10 @@ class Totals:
 
 
 @dataclass
-class Report:
+class DemoReport:
     """Sums up receipts by transition, and run times by flow."""
 
-    totals: defaultdict[str, Totals] = field(default_factory=lambda: defaultdict(Totals))
+    totals: defaultdict[str, TransitionTotals] = field(default_factory=lambda: defaultdict(TransitionTotals))
 
     def add_run(self, flow: str, wall_s: float, start_s: float) -> None:
         """Add one run, with the seconds from its submission to its end and to its start."""
@@ -69,7 +69,7 @@ class Report:
         )
 
 
-def _cells(name: str, line: Totals) -> tuple[object, ...]:
+def _cells(name: str, line: TransitionTotals) -> tuple[object, ...]:
     # A merge's "before" counts only the late rows, so its ratio would mean nothing.
     has_ratio = line.bytes_before and line.bytes_after and name != "merge"
     ratio = f"{line.bytes_after / line.bytes_before:.2f}" if has_ratio else "-"

@@ -18,7 +18,7 @@ from tiering.context import load_policies
 from tiering.embedded import Stack
 from tiering.embedded.errors import read_log_tail
 from tiering.embedded.processes import is_running
-from tiering.embedded.progress import Progress
+from tiering.embedded.progress import WaitProgress
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 
@@ -31,7 +31,7 @@ ENDED = ["COMPLETED", "FAILED", "CANCELLED", "CRASHED"]
 
 
 @dataclass(frozen=True)
-class Ended:
+class CompletedRun:
     """A completed run, with the seconds from its submission to its end and to its start."""
 
     deployment: str
@@ -57,7 +57,7 @@ class Demo:
     prefect: Any
     now: datetime
 
-    def run(self, wanted: Mapping[str, Mapping[str, Any]]) -> list[Ended]:
+    def run(self, wanted: Mapping[str, Mapping[str, Any]]) -> list[CompletedRun]:
         """Run deployments concurrently and wait for all; `wanted` has the parameters of each `flow/deployment`.
 
         Raises:
@@ -74,8 +74,8 @@ class Demo:
         def markers() -> object:
             return self._count_ended("task_runs", names.keys()), data.read_progress(self.stores)
 
-        progress = Progress(lambda: _pids(self.stack), markers, IDLE_SECONDS_MAX, WORK_SECONDS_MAX)
-        ended: dict[UUID, Ended] = {}
+        progress = WaitProgress(lambda: _pids(self.stack), markers, IDLE_SECONDS_MAX, WORK_SECONDS_MAX)
+        ended: dict[UUID, CompletedRun] = {}
         while waiting := names.keys() - ended.keys():
             if self._count_ended("flow_runs", waiting):
                 for flow_run in waiting:
@@ -116,7 +116,7 @@ def open_demo(stack: Stack, place: Path, now: datetime) -> Iterator[Demo]:
         yield Demo(place, stack, settings, stores, client, now)
 
 
-def _summarize(name: str, flow_run: Any) -> Ended:
+def _summarize(name: str, flow_run: Any) -> CompletedRun:
     """Compute how long a finished run took and how long it waited.
 
     Raises:
@@ -127,7 +127,7 @@ def _summarize(name: str, flow_run: Any) -> Ended:
     due, began = flow_run.expected_start_time, flow_run.start_time
     waited = max(0.0, (began - due).total_seconds()) if began else 0.0
     wall = (flow_run.state.timestamp - due).total_seconds()
-    return Ended(name, wall, waited, f"{flow_run.state.name}: {flow_run.state.message or ''}")
+    return CompletedRun(name, wall, waited, f"{flow_run.state.name}: {flow_run.state.message or ''}")
 
 
 def _pids(stack: Stack) -> list[int]:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from deployments.demo import bars, data, recovery, terminal
-from deployments.demo.bars import INDEX, Bar
+from deployments.demo.bars import INDEX, DailyBar
 from deployments.demo.report import Broken
 from deployments.demo.runs import Demo
 from deployments.demo.terminal import say, step
@@ -53,7 +53,7 @@ def play(demo: Demo) -> None:
         _drill(demo, archive, source[-WRITTEN:])
 
 
-def _move(demo: Demo, source: Sequence[Bar]) -> None:
+def _move(demo: Demo, source: Sequence[DailyBar]) -> None:
     step("Load the daily bars of the S&P 500 into the hot tier (PostgreSQL)")
     data.install(demo.stores, demo.now)
     bars.load(demo.stores, INDEX, source, demo.place)
@@ -71,7 +71,7 @@ def _move(demo: Demo, source: Sequence[Bar]) -> None:
     say(f"fsck --deep: {data.require_sound(demo.stores, demo.now)}.")
 
 
-def _require_tiers(demo: Demo, source: Sequence[Bar], hot_from: int, warm_from: int) -> None:
+def _require_tiers(demo: Demo, source: Sequence[DailyBar], hot_from: int, warm_from: int) -> None:
     """Check that each year is in the tier of its age, with as many bars as the source has; print where they are."""
     counts = Counter(bar.day.year for bar in source)
     expected = {
@@ -92,18 +92,18 @@ def _require_tiers(demo: Demo, source: Sequence[Bar], hot_from: int, warm_from: 
     say(" | ".join(parts))
 
 
-def _query(demo: Demo, source: Sequence[Bar]) -> None:
+def _query(demo: Demo, source: Sequence[DailyBar]) -> None:
     step("Read all three tiers with one SQL query")
     say(bars.select(INDEX).partition(" WHERE")[0])
     found = sorted(bars.query_all(demo.stores))
     bars.require_equal(found, source, "the query result")
     tiers = (Tier.COLD, Tier.WARM, Tier.HOT)
     firsts = [next(bar for bar in found if bar.day.year >= year) for year in (0, WARM_FROM, HOT_FROM)]
-    terminal.table(["tier", *Bar._fields], ([tier, *_shown(bar)] for tier, bar in zip(tiers, firsts, strict=True)))
+    terminal.table(["tier", *DailyBar._fields], ([tier, *_shown(bar)] for tier, bar in zip(tiers, firsts, strict=True)))
     say(f"{len(found):,} rows, each equal to the source file to the last digit (shown: the first of each tier).")
 
 
-def _back_up(demo: Demo, archive: recovery.Archiving) -> None:
+def _back_up(demo: Demo, archive: recovery.ArchivingPlatform) -> None:
     step("Back up PostgreSQL and Redis to S3, encrypted; verify each backup by a test restore")
     demo.run({"backup/postgresql-full": {}, "backup/redis-full": {}})
     for store in (StoreName.POSTGRESQL, StoreName.REDIS):
@@ -114,7 +114,7 @@ def _back_up(demo: Demo, archive: recovery.Archiving) -> None:
         say(f"{store}: {format_bytes(newest.size_bytes)}, stored as {format_bytes(newest.stored_bytes)}, PROVEN")
 
 
-def _restore(demo: Demo, archive: recovery.Archiving, written: Sequence[Bar]) -> None:
+def _restore(demo: Demo, archive: recovery.ArchivingPlatform, written: Sequence[DailyBar]) -> None:
     step("Point-in-time recovery (PITR): undo a DELETE")
     hot = demo.stores.hot
     bars.load(demo.stores, LIVE, written, demo.place)
@@ -130,13 +130,13 @@ def _restore(demo: Demo, archive: recovery.Archiving, written: Sequence[Bar]) ->
     with recovery.restored(archive.catalogue, demo.settings, target) as past:
         found = _read_live(past)
     bars.require_equal(found, written, "the restored table")
-    terminal.table(Bar._fields, map(_shown, found))
+    terminal.table(DailyBar._fields, map(_shown, found))
     bars.load(demo.stores, LIVE, found, demo.place)
     bars.require_equal(_read_live(hot), written, "the repaired table")
     say(f"All {len(found)} equal the source file. They are copied back to the primary.")
 
 
-def _drill(demo: Demo, archive: recovery.Archiving, written: Sequence[Bar]) -> None:
+def _drill(demo: Demo, archive: recovery.ArchivingPlatform, written: Sequence[DailyBar]) -> None:
     step("Disaster recovery drill: rebuild PostgreSQL and Redis from the backup bucket alone")
     archive.await_archived()
     demo.run({"dr-drill/tier-1": {"at": datetime.now(UTC).isoformat(), "quick": True}})
@@ -147,10 +147,10 @@ def _drill(demo: Demo, archive: recovery.Archiving, written: Sequence[Bar]) -> N
     say(f"The restored server returned {answer}.")
 
 
-def _read_live(database: Postgres) -> list[Bar]:
+def _read_live(database: Postgres) -> list[DailyBar]:
     with database.transaction("read", LIVE, read_only=True) as connection:
-        return sorted(Bar(*row) for row in fetch(connection, bars.select(f"hot.{LIVE}")))
+        return sorted(DailyBar(*row) for row in fetch(connection, bars.select(f"hot.{LIVE}")))
 
 
-def _shown(bar: Bar) -> list[object]:
+def _shown(bar: DailyBar) -> list[object]:
     return [bar.symbol, bar.day, *(f"{price:.6f}" for price in (bar.open, bar.high, bar.low, bar.close)), bar.volume]

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 
 from deployments.runs import find_leaked_slots, free_slots, mark_crashed, read_runs
-from tiering.prefect_api import UNFINISHED, Entry, Server
+from tiering.prefect_api import UNFINISHED, Entry, PrefectServer
 
 SILENCE_MAX = timedelta(minutes=10)
 """Twenty heartbeats, and twice the time after which an automation reschedules a run that has not started."""
@@ -25,7 +25,7 @@ class LostRuns:
         self._state_ids: set[str] = set()
         self._limit_versions: set[tuple[str, str]] = set()
 
-    def check(self, server: Server, now: datetime) -> Iterator[str]:
+    def check(self, server: PrefectServer, now: datetime) -> Iterator[str]:
         """Check our deployments once, and yield a line for each repair."""
         deployments = server.read_ours()
         silent = [run for run in read_runs(server, deployments, UNFINISHED) if _is_silent(server, run, now)]
@@ -49,7 +49,7 @@ def _limit_version(deployment: Entry) -> tuple[str, str]:
     return limit["id"], limit["updated"]
 
 
-def _is_silent(server: Server, run: Entry, now: datetime) -> bool:
+def _is_silent(server: PrefectServer, run: Entry, now: datetime) -> bool:
     since = now - SILENCE_MAX
     if datetime.fromisoformat(run["state"]["timestamp"]) > since:
         return False

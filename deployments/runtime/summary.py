@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from deployments.bringup import monitor_url, ui_url
-from deployments.external import Target
+from deployments.external import WorkerTarget
 from deployments.first_commands import first_commands
 
 
@@ -22,7 +22,7 @@ def activate_command() -> str:
 
 def addresses(stack_dir: Path) -> str:
     """Return the lines that name the web pages and their login."""
-    if Target.read(stack_dir).address:
+    if WorkerTarget.read(stack_dir).address:
         login = "TIERING_MONITOR_LOGIN in .env is user:password, for the monitor"
     else:
         login = (

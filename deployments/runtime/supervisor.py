@@ -20,7 +20,7 @@ from deployments.restart import keep_running, log_to_stderr
 from tiering.embedded import Stack
 from tiering.embedded.errors import StackError
 from tiering.embedded.expected import open_expected, read_status
-from tiering.embedded.processes import Process, read_start
+from tiering.embedded.processes import ProcessIdentity, read_start
 from tiering.launch import command_of
 
 POLL_SECONDS, SIGNAL_POLL_SECONDS = 2.0, 0.2
@@ -38,7 +38,7 @@ def claim(stack_dir: Path) -> None:
         if other := state.supervisor():
             cause = f"`tiering up --foreground` is already running, as process {other.pid}"
             raise StackError("supervise", str(state.directory), cause, "Stop it with `tiering down`.")
-        state.record_supervisor(Process(os.getpid(), read_start(os.getpid()) or ""))
+        state.record_supervisor(ProcessIdentity(os.getpid(), read_start(os.getpid()) or ""))
 
 
 class Supervisor:

@@ -20,9 +20,9 @@ from tiering.access.plan.calendars import ZONES
 from tiering.access.plan.keys import KINDS
 from tiering.access.plan.warming import free_bytes
 from tiering.access.preload.fit import busy_slots
-from tiering.access.preload.keys import BEFORE, Lives, open_days, seconds_of
-from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, Habits
-from tiering.access.preload.plan.model import PROBABILITY_MIN, Model, may_be_read, simple_rules
+from tiering.access.preload.keys import BEFORE, SlotTtls, open_days, seconds_of
+from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, ReadHabits
+from tiering.access.preload.plan.model import PROBABILITY_MIN, PreloadModel, may_be_read, simple_rules
 from tiering.access.stores.cache.memory import COLD_SECONDS
 
 DAY_SECONDS = 86400
@@ -48,7 +48,7 @@ class Known:
     usual: float
 
 
-def foresee(habits: Habits, days: Sequence[Day], lives: Lives, model: Model) -> dict[Slot, Known]:
+def foresee(habits: ReadHabits, days: Sequence[Day], lives: SlotTtls, model: PreloadModel) -> dict[Slot, Known]:
     """Record the model's and the frequency baseline's choices before every slot. Habits keep updating, as in use."""
     found = {}
     for number, day in enumerate(days):

@@ -35,7 +35,7 @@ from tiering.access.stores.cache.entries import FENCE_SECONDS
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, bare_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop
 from tiering.embedded.redis_cluster import CONFIGURATION, NODES
 from tiering.embedded.state import write_private
 from tiering.model.hash_slots import slot_of
@@ -43,7 +43,7 @@ from tiering.settings import Settings
 from tiering.stores.redis.heat import HeatCounters
 from tiering.stores.redis.sessions import put_command, remove_ended
 from tiering.stores.redis.slots import read_topology, slot_owners, unfinished
-from tiering.stores.redis.topology import Master
+from tiering.stores.redis.topology import ClusterMaster
 
 SEED = 20261217
 TIMEOUT_MS = 500
@@ -95,13 +95,13 @@ def short_node_timeout(cluster: Stack) -> Iterator[None]:
         wait_for(3000)
 
 
-def master_of(url: SecretStr, user: str) -> Master:
+def master_of(url: SecretStr, user: str) -> ClusterMaster:
     found = slot_owners(read_topology(url))[slot_of(tags()[range_of(user)])]
     assert found is not None
     return found
 
 
-def users_of(url: SecretStr, master: Master, count: int) -> list[str]:
+def users_of(url: SecretStr, master: ClusterMaster, count: int) -> list[str]:
     """Return users whose range belongs to a master."""
     where = slot_owners(read_topology(url))
     names = (f"u-{number}" for number in itertools.count())
@@ -353,7 +353,7 @@ def new_node(directory: Path, url: SecretStr) -> Iterator[int]:
     text = CONFIGURATION.format(port=port, bus=choose_port({port}), directory=directory, password=password_in(url))
     write_private(directory / "redis.conf", text)
     command = [find_redis_server(), directory / "redis.conf"]
-    process = spawn(Command("new", command, directory / "log", bare_environment(directory)))
+    process = spawn(ServerCommand("new", command, directory / "log", bare_environment(directory)))
     try:
         with node(url, port) as found:
             wait_until(lambda: answers(found), "the new node")
@@ -362,7 +362,7 @@ def new_node(directory: Path, url: SecretStr) -> Iterator[int]:
         stop(process, signal.SIGKILL, 10)
 
 
-def has_replica(url: SecretStr, master: Master) -> bool:
+def has_replica(url: SecretStr, master: ClusterMaster) -> bool:
     with node(url, master.port) as found:
         return int(found.info("replication")["connected_slaves"]) > 0
 
@@ -381,7 +381,7 @@ def node_lines(connection: Redis) -> list[str]:
     return str(connection.execute_command("CLUSTER NODES")).splitlines()
 
 
-def replace(url: SecretStr, old: Master, port: int) -> None:
+def replace(url: SecretStr, old: ClusterMaster, port: int) -> None:
     """Make a new node replicate a master and take over from it, then remove the old one."""
     with node(url, port) as new, node(url, old.port) as leaving:
         bus = leaving.config_get("cluster-port")["cluster-port"]

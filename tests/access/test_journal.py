@@ -15,13 +15,13 @@ from pathlib import Path
 import pytest
 
 from tiering import errors
-from tiering.access.stores.journal.appending import Journal, open_journals
+from tiering.access.stores.journal.appending import WriteJournal, open_journals
 from tiering.access.stores.journal.segments import FORMAT, HEAD_BYTES, read_segment
 
 PAYLOADS = [b"one", b"", b"three " * 40, b"four"]
 
 
-async def append(journal: Journal, payload: bytes) -> None:
+async def append(journal: WriteJournal, payload: bytes) -> None:
     """Append a record and wait for its acknowledgement."""
     answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 

@@ -23,8 +23,16 @@ from tests.access.world import OneRedis, client, installed, one_redis, run, unti
 from tests.wait import eventually
 from tiering import errors
 from tiering.access import PREFS, Access
-from tiering.access.stores.cache.client import Cache
-from tiering.access.stores.cache.entries import FENCE, FENCE_SECONDS, VALUE, CacheEntry, Lease, new_token, pack_header
+from tiering.access.stores.cache.client import CacheClient
+from tiering.access.stores.cache.entries import (
+    FENCE,
+    FENCE_SECONDS,
+    VALUE,
+    CacheEntry,
+    FillLease,
+    new_token,
+    pack_header,
+)
 from tiering.settings import Settings
 
 SEED = 20261123
@@ -108,9 +116,9 @@ def test_forget_keeps_a_writers_fence(redis: OneRedis) -> None:
     """Otherwise a reader could cache the value from before the commit, and the writer would not notice."""
 
     async def work() -> None:
-        writer, flush, reader = (Cache(redis.url, epoch=1) for _ in range(3))
+        writer, flush, reader = (CacheClient(redis.url, epoch=1) for _ in range(3))
         for drop in (flush.forget("k"), flush.forget_many(["k", "other"])):
-            token, lease = new_token(), Lease(new_token())
+            token, lease = new_token(), FillLease(new_token())
             await writer.fence(["k"], token, 60_000)
             await drop
             found = await reader.acquire("k", lease, 60_000)
@@ -164,7 +172,7 @@ def test_read_during_reconnect_rejects_values_of_the_previous_process(redis: One
     """Redis reloads its data after a kill, but a value is valid only on the process that stored it."""
 
     async def work() -> None:
-        cache = Cache(redis.url, epoch=1)
+        cache = CacheClient(redis.url, epoch=1)
         (server,) = await cache.masters(10)
         await server.wait_until_storing(10)
         await cache.put("k", lambda stamp: pack_header(VALUE, stamp, inf), 600_000)

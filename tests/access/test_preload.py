@@ -22,9 +22,9 @@ from tiering.access.plan.calendars import ZONES
 from tiering.access.preload import fit as preload_fit
 from tiering.access.preload import model as preload
 from tiering.access.preload import reads as preload_log
-from tiering.access.preload.keys import Lives, day_before, habit_of, key_of, open_days
-from tiering.access.preload.plan.habits import FEATURES, Habits
-from tiering.access.preload.plan.model import Model, Scores, rejection_reason
+from tiering.access.preload.keys import SlotTtls, day_before, habit_of, key_of, open_days
+from tiering.access.preload.plan.habits import FEATURES, ReadHabits
+from tiering.access.preload.plan.model import ModelScores, PreloadModel, rejection_reason
 from tiering.embedded import Stack
 from tiering.lifecycle.sweep import leftovers
 from tiering.policy.parser import parse_policies
@@ -64,7 +64,7 @@ def ship(stores: Stores, desk: Desk, day: Day) -> None:
 
 
 @pytest.fixture(scope="module")
-def trained(world: Stores) -> preload.Trained:
+def trained(world: Stores) -> preload.TrainingResult:
     """The model of a small desk, trained on its read log."""
     desk = Desk(3, **DESK)  # type: ignore[arg-type]
     for day in desk.days(FIRST, DAYS):
@@ -72,7 +72,7 @@ def trained(world: Stores) -> preload.Trained:
     return preload.train(world, NOW)
 
 
-def test_model_is_trained_evaluated_and_stored(world: Stores, trained: preload.Trained) -> None:
+def test_model_is_trained_evaluated_and_stored(world: Stores, trained: preload.TrainingResult) -> None:
     assert not trained.refusal
     assert trained.scores is not None
     assert trained.scores.model > max(trained.scores.frequency, trained.scores.recency)
@@ -80,7 +80,7 @@ def test_model_is_trained_evaluated_and_stored(world: Stores, trained: preload.T
     assert reads.waiting(world.heat) == []
 
 
-def test_predicts_todays_keys_from_earlier_reads(world: Stores, trained: preload.Trained) -> None:
+def test_predicts_todays_keys_from_earlier_reads(world: Stores, trained: preload.TrainingResult) -> None:
     found = preload.predict(world, NOW)
     assert found
     assert all(0.7 < one.probability <= 1 for one in found)
@@ -91,7 +91,7 @@ def test_predicts_todays_keys_from_earlier_reads(world: Stores, trained: preload
     assert len(preload.predict(world, NOW - timedelta(hours=6))) < len(found)
 
 
-def test_recent_reads_affect_the_prediction(world: Stores, trained: preload.Trained) -> None:
+def test_recent_reads_affect_the_prediction(world: Stores, trained: preload.TrainingResult) -> None:
     before = preload.predict(world, NOW, least=0.0)
     last = before[-1].key
     pairs = {(last, reader): 5 for reader in range(1, 16)}
@@ -100,7 +100,7 @@ def test_recent_reads_affect_the_prediction(world: Stores, trained: preload.Trai
     assert after[last] > before[-1].probability
 
 
-def test_collecting_twice_stores_each_minute_once(world: Stores, trained: preload.Trained) -> None:
+def test_collecting_twice_stores_each_minute_once(world: Stores, trained: preload.TrainingResult) -> None:
     connection = world.heat._connected()
     at = int(NOW.timestamp()) + 86400
     for number in range(3):
@@ -114,13 +114,13 @@ def test_collecting_twice_stores_each_minute_once(world: Stores, trained: preloa
     assert len(day.key) == 3
 
 
-def test_malformed_log_entries_are_skipped(world: Stores, trained: preload.Trained) -> None:
+def test_malformed_log_entries_are_skipped(world: Stores, trained: preload.TrainingResult) -> None:
     world.heat._connected().xadd(reads.STREAM, {reads.FIELD: b"cos\nsystem\n(S'true'\ntR."})
     assert preload_log.collect(world) == 0
     assert reads.waiting(world.heat) == []
 
 
-def test_damaged_model_is_rejected(world: Stores, trained: preload.Trained) -> None:
+def test_damaged_model_is_rejected(world: Stores, trained: preload.TrainingResult) -> None:
     file = io.BytesIO()
     world.objects.fetch(trained.model, file)
     data = bytearray(file.getvalue())
@@ -144,13 +144,13 @@ def test_pickled_model_is_rejected(world: Stores) -> None:
 
 
 @pytest.mark.slow
-def test_worse_model_is_not_deployed_and_the_previous_one_stays(world: Stores, trained: preload.Trained) -> None:
+def test_worse_model_is_not_deployed_and_the_previous_one_stays(world: Stores, trained: preload.TrainingResult) -> None:
     """The reads have no pattern, so no model makes confident predictions, and such a model is not deployed."""
     assert trained.scores is not None
     assert "frequency" in rejection_reason(replace(trained.scores, frequency=0.99, model=0.98))
     assert "recency" in rejection_reason(replace(trained.scores, recency=0.99, model=0.98))
-    assert "predicted only 3 keys" in rejection_reason(Scores(3, 1.0, 0.0, 0.0))
-    assert "below the required 70%" in rejection_reason(Scores(1000, 0.6, 0.1, 0.1))
+    assert "predicted only 3 keys" in rejection_reason(ModelScores(3, 1.0, 0.0, 0.0))
+    assert "below the required 70%" in rejection_reason(ModelScores(1000, 0.6, 0.1, 0.1))
     dice = np.random.default_rng(1)
     names = [f"tech:{number}:rsi" for number in range(100)]
     for number in range(14):
@@ -169,10 +169,14 @@ def test_worse_model_is_not_deployed_and_the_previous_one_stays(world: Stores, t
 
 def test_deploy_is_idempotent(world: Stores) -> None:
     """A Prefect task retry or a manual rerun uses the same `now` as the first attempt."""
-    night = preload.Trained(datetime(2026, 1, 5, tzinfo=UTC), "CN", 9, "too few", Scores(0, 0, 0, 0), until=FIRST)
-    model = Model(*(np.zeros((1, 1), kind) for kind in ("i2", "f8", "i2", "i2", "f8")), *(np.zeros(1),) * 3)
+    night = preload.TrainingResult(
+        datetime(2026, 1, 5, tzinfo=UTC), "CN", 9, "too few", ModelScores(0, 0, 0, 0), until=FIRST
+    )
+    model = PreloadModel(*(np.zeros((1, 1), kind) for kind in ("i2", "f8", "i2", "i2", "f8")), *(np.zeros(1),) * 3)
     first, second = (
-        preload.deploy(world, night, preload_log.Index(("tech:X:rsi",), (0,)), Habits(np.zeros(1, np.int64), 1), model)
+        preload.deploy(
+            world, night, preload_log.HabitIndex(("tech:X:rsi",), (0,)), ReadHabits(np.zeros(1, np.int64), 1), model
+        )
         for _ in range(2)
     )
     assert first == second
@@ -195,11 +199,11 @@ def test_exported_model_matches_scikit_learn() -> None:
     exported = preload_fit.exported(trees)
     assert exported.score(features) == pytest.approx(trees.decision_function(features), abs=1e-9)
     arrays = exported.arrays()
-    assert (Model.restored(arrays).score(features) == exported.score(features)).all()
+    assert (PreloadModel.restored(arrays).score(features) == exported.score(features)).all()
     round_trip = arrays["left"].copy()
     round_trip[0, 1] = 0
     with pytest.raises(ValueError, match="invalid tree nodes"):
-        Model.restored(arrays | {"left": round_trip})
+        PreloadModel.restored(arrays | {"left": round_trip})
 
 
 def test_too_few_days_is_not_an_error(world: Stores) -> None:
@@ -218,12 +222,12 @@ def test_reads_of_only_quotes_train_no_model(world: Stores) -> None:
     index = preload_log.make_index("CN", days, 10, 10)
     told = [preload_log.numbered("CN", day, index) for day in days]
     with pytest.raises(preload_fit.NothingToLearn, match="read again"):
-        preload_fit.fit(Habits(np.zeros(1, np.int64), 2), told, Lives(index.habits, "CN"), 0)
+        preload_fit.fit(ReadHabits(np.zeros(1, np.int64), 2), told, SlotTtls(index.habits, "CN"), 0)
 
 
 def test_prediction_horizon_is_the_ttl() -> None:
     habits = ("quote:600519:CN", "tech:600519:rsi", "sentiment:600519:1d", "ohlcv:600519:today", "ohlcv:600519:before")
-    lives = Lives(habits, "CN")
+    lives = SlotTtls(habits, "CN")
     monday = date(2026, 3, 2)
     assert lives(monday, 60).tolist() == [0, 1, 3, 0, 48]  # 10:00: trading hours shorten the TTLs
     assert lives(monday, 48).tolist() == [0, 3, 3, 2, 48]  # 08:00

@@ -17,7 +17,7 @@ from tests.stores.faulty_proxy import FaultyProxy
 from tests.together.installation import NOW, Installation, days_ago
 from tiering.access import open_sync_access
 from tiering.access.directory import UnitLocation
-from tiering.access.read.ranges import Range, steps
+from tiering.access.read.ranges import RangeQuery, steps
 from tiering.model import Tier
 from tiering.settings import load_settings
 
@@ -72,7 +72,7 @@ KINDS = [None, (Tier.WARM, "STANDARD"), (Tier.COLD, "STANDARD"), (Tier.COLD, "DE
 @given(st.lists(st.sampled_from(KINDS), max_size=30), st.integers(-24, 720), st.integers(1, 720), st.booleans())
 def test_steps_cover_a_range_and_keep_the_tiers_apart(kinds, first, hours, newest_first):
     begin = NOW + timedelta(hours=first)
-    request = Range("x", begin, begin + timedelta(hours=hours), newest_first=newest_first, limit=1)
+    request = RangeQuery("x", begin, begin + timedelta(hours=hours), newest_first=newest_first, limit=1)
     units = [UnitLocation(days_ago(-n), days_ago(-n - 1), kind[0], 1, kind[1]) for n, kind in enumerate(kinds) if kind]
 
     def within(part):
@@ -88,5 +88,5 @@ def test_steps_cover_a_range_and_keep_the_tiers_apart(kinds, first, hours, newes
 
 def test_ten_thousand_units_take_a_few_steps():
     units = [UnitLocation(days_ago(n + 1), days_ago(n), Tier.COLD, 1, "STANDARD") for n in range(10_000, 0, -1)]
-    request = Range("x", days_ago(20_000), NOW, newest_first=True, limit=1)
+    request = RangeQuery("x", days_ago(20_000), NOW, newest_first=True, limit=1)
     assert [len(step.units) for step in steps(request, units)] == [0, 1, 4, 16, 64, 256, 1024, 4096, 4539]

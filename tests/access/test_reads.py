@@ -39,7 +39,7 @@ async def none() -> None:
     return None
 
 
-def shipped(redis: OneRedis) -> list[reads.Minute]:
+def shipped(redis: OneRedis) -> list[reads.MinuteOfReads]:
     """Return the entries of the stream."""
     counters = HeatCounters(redis.url, timeout_seconds=10)
     found = [reads.unpack(entry, packed) for entry, packed in reads.waiting(counters)]

@@ -19,9 +19,9 @@ from tiering.access import OHLCV, PREFS, PRICE, QUOTE, WATCHLIST, Access, Key
 from tiering.access.plan.calendars import local_date
 from tiering.access.plan.keys import parse_key
 from tiering.access.plan.warming import Mode
-from tiering.access.preload.plan.model import Prediction
+from tiering.access.preload.plan.model import KeyPrediction
 from tiering.access.stores.cache.memory import measure_entries, read_memory
-from tiering.access.warm.warming import Warmed, warm_market
+from tiering.access.warm.warming import WarmingResult, warm_market
 from tiering.access.watch import HEAT_NAME
 from tiering.cli.main import main
 from tiering.lifecycle import api as lifecycle
@@ -29,7 +29,7 @@ from tiering.lifecycle import install
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute
-from tiering.stores.redis.heat import HeatCounters, Touch
+from tiering.stores.redis.heat import HeatCounters, HeatTouch
 
 SYMBOLS = [f"{600000 + number}" for number in range(20)]
 
@@ -67,12 +67,12 @@ def desk(fresh_settings: Settings, redis: OneRedis, tmp_path: Path) -> Iterator[
                 (SYMBOLS[2],),
             )
         heat = HeatCounters(redis.url, timeout_seconds=10)
-        heat.record(Touch("market_bars", datetime.now(UTC), symbols=[SYMBOLS[0]], weight=500))
+        heat.record(HeatTouch("market_bars", datetime.now(UTC), symbols=[SYMBOLS[0]], weight=500))
         heat.close()
         yield world, settings
 
 
-def warm(settings: Settings, mode: Mode = Mode.PRE_MARKET, **more: object) -> Warmed:
+def warm(settings: Settings, mode: Mode = Mode.PRE_MARKET, **more: object) -> WarmingResult:
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     return warm_market(settings, policies, "CN", mode, datetime.now(UTC), any_day=True, **more)  # type: ignore[arg-type]
 
@@ -83,7 +83,7 @@ async def sources(access: Access, keys: list[Key]) -> set[str]:
 
 def test_predicted_mode_loads_only_predicted_keys(desk: tuple[World, Settings]) -> None:
     key = PRICE.key(SYMBOLS[3]).text
-    warmed = warm(desk[1], mode=Mode.PREDICTED, predicted=[Prediction(key, 0.8)], dry_run=True)
+    warmed = warm(desk[1], mode=Mode.PREDICTED, predicted=[KeyPrediction(key, 0.8)], dry_run=True)
     assert [one.candidate.key for one in warmed.loaded] == [key]
 
 
@@ -95,9 +95,9 @@ def test_warmed_keys_are_hits_and_a_second_run_skips_them(
 ) -> None:
     _, settings = desk
     predicted = [
-        Prediction("price:688001:latest", 0.9),
-        Prediction(PREFS.key("u-1").text, 0.99),
-        Prediction("no key", 1.0),
+        KeyPrediction("price:688001:latest", 0.9),
+        KeyPrediction(PREFS.key("u-1").text, 0.99),
+        KeyPrediction("no key", 1.0),
     ]
     planned = warm(settings, predicted=predicted, dry_run=True)
     done: list[tuple[int, int]] = []

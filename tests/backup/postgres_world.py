@@ -16,12 +16,12 @@ from pydantic import SecretStr
 
 from tests.wait import wait_until
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.plan.wal import Target, TargetKind
+from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.postgres import restore as restore_postgres
 from tiering.backup.postgres import take as backup_postgres
 from tiering.backup.postgres.backups import PostgresBackups
-from tiering.backup.postgres.restore import Purpose, RestoredDirectory, check_reached
-from tiering.backup.postgres.wal.stream import Receiver
+from tiering.backup.postgres.restore import RestoredDirectory, RestorePurpose, check_reached
+from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.stores.postgres.programs import PgTools
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.vault.encrypted import Keyring, Vault
@@ -107,9 +107,9 @@ class PgWorld:
         return found
 
     @contextmanager
-    def streaming(self) -> Iterator[Receiver]:
+    def streaming(self) -> Iterator[WalReceiver]:
         """Stream WAL while the body runs. All received WAL is stored on exit."""
-        receiver, stop = Receiver(self.catalogue, self.url, SOURCE, report=self.told.append), threading.Event()
+        receiver, stop = WalReceiver(self.catalogue, self.url, SOURCE, report=self.told.append), threading.Event()
         thread = threading.Thread(target=receiver.run, args=(stop,))
         thread.start()
         try:
@@ -120,15 +120,17 @@ class PgWorld:
             stop.set()
             thread.join()
 
-    def await_stored(self, receiver: Receiver) -> None:
+    def await_stored(self, receiver: WalReceiver) -> None:
         """Wait until the server's current WAL is archived."""
         flushed = WalServer(self.url).flushed()
         wait_until(lambda: receiver.progress.stored >= flushed, what="the log is stored")
 
-    def restore(self, target: Target, into: Path, purpose: Purpose = Purpose.SCRATCH) -> RestoredDirectory:
+    def restore(
+        self, target: RecoveryTarget, into: Path, purpose: RestorePurpose = RestorePurpose.SCRATCH
+    ) -> RestoredDirectory:
         return restore_postgres.restore(self.catalogue, target, into, SOURCE, self.tools, purpose=purpose)
 
-    def rows_at(self, target: Target) -> set[int]:
+    def rows_at(self, target: RecoveryTarget) -> set[int]:
         """Restore to a target, start a server on the result, and return its rows."""
         with self.scratch.directory() as private:
             return self.rows_in(self.restore(target, private / "data"))
@@ -150,9 +152,9 @@ class PgWorld:
         self.stack.kill("postgres")
         shutil.rmtree(self.data)
 
-    def come_back(self, target: Target | None = None) -> RestoredDirectory:
+    def come_back(self, target: RecoveryTarget | None = None) -> RestoredDirectory:
         """Restore into the lost server's data directory, and start it."""
-        restored = self.restore(target or Target(TargetKind.LATEST), self.data, Purpose.PRIMARY)
+        restored = self.restore(target or RecoveryTarget(TargetKind.LATEST), self.data, RestorePurpose.PRIMARY)
         chown_to_nobody([self.data, *self.data.rglob("*")])
         self.stack.restart("postgres")
         return restored

@@ -28,7 +28,7 @@ from tiering.backup.plan.wal import merge_spans
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, decode_position, encode_position
 from tiering.settings import Settings
-from tiering.stores.epochs import Epochs, past_epoch_names
+from tiering.stores.epochs import EpochLog, past_epoch_names
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStore
 
@@ -297,7 +297,7 @@ def test_lease_of_a_process_that_was_killed_on_this_machine_is_free_at_once(obje
 def test_lease_of_a_dead_machine_is_awaited_until_it_expires(
     catalogue: Catalogue, objects: ObjectStore, caplog: pytest.LogCaptureFixture
 ) -> None:
-    epochs = Epochs(catalogue.vault, "postgresql/main", "")
+    epochs = EpochLog(catalogue.vault, "postgresql/main", "")
     epochs.enter(1, "who is gone", NOW, "token", f"another-boot {os.getpid() + 1} 1")
     with pytest.raises(errors.LeaseHeld, match="who is gone"):
         patient(objects).lease(PG, "main", "the next", NOW).__enter__()

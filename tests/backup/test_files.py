@@ -22,8 +22,8 @@ from tiering.backup.clock import ClockRecords
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files
 from tiering.backup.files.backups import ApplicationDataBackups
-from tiering.backup.files.take import Sources
-from tiering.backup.stores.file_tree import FILE, LINK, Node, TreeWriter
+from tiering.backup.files.take import SnapshotSources
+from tiering.backup.stores.file_tree import FILE, LINK, TreeNode, TreeWriter
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup, BackupKind, BackupSchedule, BackupState, BackupStrategy, StoreName
 from tiering.model.backup import StoreStrategy as Strategy
@@ -61,7 +61,7 @@ def tree(tmp_path: Path) -> Path:
 
 
 def take(catalogue: Catalogue, root: Path, now: datetime = NOW, **options: Any) -> Backup:
-    found = backup_files.backup(catalogue, FILES, Sources({"": root}), now, **options)
+    found = backup_files.backup(catalogue, FILES, SnapshotSources({"": root}), now, **options)
     assert found is not None
     return found
 
@@ -121,7 +121,7 @@ def test_configuration_is_backed_up_only_when_changed(catalogue: Catalogue, tmp_
     file.write_text("a: 1\n")
 
     def look(minute: int) -> Backup | None:
-        sources = Sources({"deployments/policies.yaml": file}, {"servers/redis.conf": b"maxmemory 1\n"})
+        sources = SnapshotSources({"deployments/policies.yaml": file}, {"servers/redis.conf": b"maxmemory 1\n"})
         now = NOW + timedelta(minutes=minute)
         return backup_files.backup_if_changed(catalogue, StoreName.CONFIGURATION, sources, now)
 
@@ -177,25 +177,25 @@ def test_changing_file_is_read_again_or_reported_as_torn(catalogue: Catalogue, t
 
 
 def test_nothing_is_written_outside_of_the_directory(tmp_path: Path) -> None:
-    plain = Node("a", FILE, 0o600, 0, 0, 0)
+    plain = TreeNode("a", FILE, 0o600, 0, 0, 0)
     for path in ("../a", "/a", "a/../../b", "a//b", "", "x/y", "a\0b", "."):
         with TreeWriter(tmp_path / "into") as writer:
-            writer.add(Node("", "dir", 0o700, 0, 0, 0))
+            writer.add(TreeNode("", "dir", 0o700, 0, 0, 0))
             with pytest.raises(errors.CorruptCopy, match="not a valid path"):
                 writer.add(replace(plain, path=path))
     with TreeWriter(tmp_path / "through") as writer:
-        writer.add(Node("", "dir", 0o700, 0, 0, 0))
-        writer.add(Node("link", LINK, 0o777, 0, 0, 0, target=str(tmp_path)))
+        writer.add(TreeNode("", "dir", 0o700, 0, 0, 0))
+        writer.add(TreeNode("link", LINK, 0o777, 0, 0, 0, target=str(tmp_path)))
         with pytest.raises(errors.CorruptCopy, match="not a valid path"):
             writer.add(replace(plain, path="link/a"))
         with pytest.raises(errors.CorruptCopy, match="not a valid path"):
             writer.add(replace(plain, path="link"))
         for number, target in enumerate(("..", "a/../..", "d/..", "/", "../through/a")):
-            writer.add(Node(f"bad{number}", LINK, 0o777, 0, 0, 0, target=target))
-        writer.add(Node("d", "dir", 0o700, 0, 0, 0))
-        writer.add(Node("d/good", LINK, 0o777, 0, 0, 0, target="../d/x"))
+            writer.add(TreeNode(f"bad{number}", LINK, 0o777, 0, 0, 0, target=target))
+        writer.add(TreeNode("d", "dir", 0o700, 0, 0, 0))
+        writer.add(TreeNode("d/good", LINK, 0o777, 0, 0, 0, target="../d/x"))
         # A directory is replaced by a symbolic link during the restore.
-        writer.add(Node("e", "dir", 0o700, 0, 0, 0))
+        writer.add(TreeNode("e", "dir", 0o700, 0, 0, 0))
         (tmp_path / "through" / "e").rmdir()
         (tmp_path / "through" / "e").symlink_to(tmp_path)
         with pytest.raises(errors.PermanentError):

@@ -14,7 +14,7 @@ import pytest
 
 from tests.backup.postgres_world import DATABASE, MEMORY, PgWorld, open_world
 from tests.stores.objects.directory import DirectoryObjects
-from tiering.backup.plan.wal import Target, TargetKind
+from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.stores.postgres.incremental import SentBlocks, regrown_blocks
 from tiering.errors import CorruptCopy
 from tiering.model.backup import HAS_ALL_BLOCKS, BackupKind
@@ -56,7 +56,7 @@ def test_truncated_and_regrown_table_is_restored_exactly(world: PgWorld) -> None
     assert taken.parent_id in (None, full.backup_id)
     assert taken.parent_id is None or taken.facts[HAS_ALL_BLOCKS]
     with world.scratch.directory() as private:
-        restored = world.restore(Target(TargetKind.LSN, None, taken.ends, inclusive=False), private / "data")
+        restored = world.restore(RecoveryTarget(TargetKind.LSN, None, taken.ends, inclusive=False), private / "data")
         assert restored.moment.links[-1] == taken
         with (
             world.scratch.start(restored.directory, "tiering") as server,

@@ -25,7 +25,7 @@ from tiering.backup.postgres.wal.fetch import fetch
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, bare_environment, chown_to_nobody, is_running, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, is_running, spawn, stop
 from tiering.model.backup import lsn_number
 
 SEGMENT_BYTES, PAGE_BYTES = 16 << 20, 8192
@@ -66,7 +66,7 @@ def started(world: PgWorld, data: Path) -> Iterator[str]:
     chown_to_nobody([data, *data.rglob("*")])
     port, log = choose_port(set()), data.with_suffix(".log")
     words = [world.stack.postgres.bin / "postgres", "-D", data, "-p", str(port)]
-    process = spawn(Command("copy", words, log, bare_environment(data), data, unprivileged=True))
+    process = spawn(ServerCommand("copy", words, log, bare_environment(data), data, unprivileged=True))
     url = f"{world.url.get_secret_value()}?port={port}"
 
     def is_open() -> bool:

@@ -110,9 +110,9 @@ def test_copy_keeps_times_and_skips_leases_and_what_is_there(tmp_path):
     for key in ("log/a/1", "lease/a/1/held"):
         put(source, key, key.encode())
         source.set_modified_at(key, long_ago)
-    assert location.copy(source, target, None, lambda _: None) == location.Copied(1, 7, 0)
+    assert location.copy(source, target, None, lambda _: None) == location.VaultCopyResult(1, 7, 0)
     put(source, "log/a/2", b"later")
-    assert location.copy(source, target, None, lambda _: None) == location.Copied(1, 5, 1)
+    assert location.copy(source, target, None, lambda _: None) == location.VaultCopyResult(1, 5, 1)
     assert {stat.key: fetched(target, stat.key) for stat in target.list()} == {
         "log/a/1": b"log/a/1",
         "log/a/2": b"later",

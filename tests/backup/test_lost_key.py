@@ -33,7 +33,7 @@ def vault(tmp_path):
 
 
 def test_the_baseline_is_stored_again(vault):
-    described = baseline.Baseline(NOON, {"hot_pg": "trading"})
+    described = baseline.PrimaryBaseline(NOON, {"hot_pg": "trading"})
     baseline.keep(vault(OLD), described)
     with pytest.raises(errors.KeyMissing):
         baseline.newest(vault(NEW))
@@ -44,7 +44,7 @@ def test_the_baseline_is_stored_again(vault):
 
 
 def test_the_chain_of_evidence_continues(vault):
-    signer = evidence.Signer.of(bytes(32))
+    signer = evidence.EvidenceSigner.of(bytes(32))
     for name, key in (("1", OLD), ("2", OLD), ("3", NEW), ("4", NEW)):
         evidence.keep(vault(key), signer, name, {"passed": False}, None)
     assert [len(evidence.history(vault(*keys), [signer.public])) for keys in ([NEW], [NEW, OLD])] == [2, 4]

@@ -28,14 +28,14 @@ from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.ranges import read_newest
-from tiering.backup.stores.mongo.replay import Replay
+from tiering.backup.stores.mongo.replay import OplogReplay
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
 from tiering.model.backup import BackupState, StoreName
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.edit import apply_update, split
-from tiering.stores.mongo.server.connection import MongoServer, Shape
-from tiering.stores.mongo.server.entries import Position, merged
+from tiering.stores.mongo.server.connection import CollectionShape, MongoServer
+from tiering.stores.mongo.server.entries import OplogPosition, merged
 
 Client = MongoClient[dict[str, Any]]
 SEED = 20261123
@@ -107,8 +107,8 @@ def test_inexact_restore_is_refused(source: SecretStr, into: SecretStr, catalogu
         client["trading"]["t"].insert_one({"_id": 2})
         newest = MongoServer(source).now()
         wait_until(lambda: archiver.has(newest), what="the archive has everything")
-    end = max(Position.parse(one.ends) for one in catalogue.logs(StoreName.MONGODB, "main"))
-    before = Position.parse(backup.begins).preceding
+    end = max(OplogPosition.parse(one.ends) for one in catalogue.logs(StoreName.MONGODB, "main"))
+    before = OplogPosition.parse(backup.begins).preceding
     for target in (str(end), (now() + timedelta(hours=1)).isoformat(), str(before)):
         with pytest.raises(errors.NotFound, match="restore mongodb main"):
             restore_mongo.restore(catalogue, target, into, now=now())
@@ -130,8 +130,8 @@ def test_oplog_rollover_is_reported_as_a_gap_that_no_restore_crosses(
         wait_until(lambda: archiver.told, what="something is archived")
     newest = max(catalogue.logs(StoreName.MONGODB, "main"), key=lambda one: one.ends)
     # Simulate a rollover: the archive ends with an entry that the server does not have.
-    entry = bson.encode({"op": "n", "ns": "", "o": {}, "ts": _timestamp(Position.parse(newest.ends).following)})
-    begins, ends = Position.parse(newest.ends), Position.parse(newest.ends).following.following
+    entry = bson.encode({"op": "n", "ns": "", "o": {}, "ts": _timestamp(OplogPosition.parse(newest.ends).following)})
+    begins, ends = OplogPosition.parse(newest.ends), OplogPosition.parse(newest.ends).following.following
     catalogue.put_log(StoreName.MONGODB, "main", newest.incarnation, 0, str(begins), str(ends), entry)
     # Within the same second the server would assign that position to the next document.
     wait_until(lambda: now().timestamp() > ends.seconds + 1, what="the next second")
@@ -153,7 +153,7 @@ def test_different_entry_at_the_archived_position_is_a_gap_that_no_restore_cross
         server.collection("trading.t").insert_one({"_id": 1})
         at = server.now()
         other = bson.encode({"op": "n", "ns": "", "o": {}, "ts": _timestamp(at)})
-        begins = Position.parse(backup.ends).following
+        begins = OplogPosition.parse(backup.ends).following
         catalogue.put_log(StoreName.MONGODB, "main", backup.incarnation, 0, str(begins), str(at.following), other)
         with Archiver(catalogue, source) as archiver:
             server.collection("trading.t").insert_many([{"_id": 2}, {"_id": 3}])
@@ -211,11 +211,11 @@ def test_a_flipped_byte_anywhere_is_found_before_anything_is_written(
     with Archiver(catalogue, source) as archiver:
         backup = backup_mongo.backup(catalogue, source, "main", now())
         client["trading"]["t"].insert_one({"_id": "late"})
-        wait_until(lambda: archiver.has(Position.parse(backup.ends)), what="the archive reaches the backup's end")
+        wait_until(lambda: archiver.has(OplogPosition.parse(backup.ends)), what="the archive reaches the backup's end")
     dice = random.Random(SEED)
     print(f"seed {SEED}")
     names = [stored.name for stored in backup.objects]
-    names += [o.stored.name for o in restore_mongo.prepare(catalogue, restore_mongo.Target(), "main").ranges]
+    names += [o.stored.name for o in restore_mongo.prepare(catalogue, restore_mongo.OplogTarget(), "main").ranges]
     for name in names * 10:
         path = tmp_path / "objects" / name
         whole = path.read_bytes()
@@ -263,11 +263,13 @@ def test_losing_the_server_loses_at_most_seconds(catalogue: Catalogue, tmp_path:
 def test_entries_that_a_current_replica_set_does_not_write_are_replayed(into: SecretStr) -> None:
     """Updates of MongoDB 4.4, prepared transactions of a shard, and a transaction whose first part is missing."""
 
-    def entry(second: int, kind: str, namespace: str, change: dict[str, Any], **more: Any) -> tuple[Position, bytes]:
+    def entry(
+        second: int, kind: str, namespace: str, change: dict[str, Any], **more: Any
+    ) -> tuple[OplogPosition, bytes]:
         document = {"op": kind, "ns": namespace, "o": change, "ts": Timestamp(second, 1), "v": 2} | more
-        return Position(second, 1), bson.encode(document)
+        return OplogPosition(second, 1), bson.encode(document)
 
-    def part(second: int, number: int, previous: int, change: dict[str, Any]) -> tuple[Position, bytes]:
+    def part(second: int, number: int, previous: int, change: dict[str, Any]) -> tuple[OplogPosition, bytes]:
         session = {"lsid": {"id": bson.Binary(bytes(16), 4)}, "txnNumber": number}
         before = {"ts": Timestamp(previous, 1 if previous else 0), "t": 1}
         return entry(second, "c", "admin.$cmd", change, **session, prevOpTime=before)
@@ -285,7 +287,7 @@ def test_entries_that_a_current_replica_set_does_not_write_are_replayed(into: Se
         part(9, 2, 8, {"abortTransaction": 1}),
     ]
     with MongoServer(into) as server:
-        replay = Replay(server)
+        replay = OplogReplay(server)
         replay.apply(entries, may_be_newer=False)
         replay.finish()
         assert replay.differences() == []
@@ -296,11 +298,13 @@ def test_entries_that_a_current_replica_set_does_not_write_are_replayed(into: Se
     assert list(client["t"]["c"].find()) == [{"_id": 1, "in": {"x": 6}}, {"_id": 3}, {"_id": 2}, {"_id": 4}]
 
 
-def replay_all(url: SecretStr, entries: list[dict[str, Any]], *dumped: Shape) -> Client:
+def replay_all(url: SecretStr, entries: list[dict[str, Any]], *dumped: CollectionShape) -> Client:
     """Replay entries after a dump of empty collections, and return a client of that server."""
-    stamped = [(Position(5, n), bson.encode(entry | {"ts": Timestamp(5, n)})) for n, entry in enumerate(entries, 1)]
+    stamped = [
+        (OplogPosition(5, n), bson.encode(entry | {"ts": Timestamp(5, n)})) for n, entry in enumerate(entries, 1)
+    ]
     with MongoServer(url) as server:
-        replay = Replay(server)
+        replay = OplogReplay(server)
         for shape in dumped:
             replay.begin(shape)
         replay.apply(stamped, may_be_newer=False)
@@ -319,7 +323,7 @@ def test_index_from_an_aborted_build_is_not_created(into: SecretStr) -> None:
         *({"op": "i", "ns": "t.c", "o": {"_id": number, "a": 1}} for number in (1, 2)),
         {"op": "c", "ns": "t.$cmd", "o": {"abortIndexBuild": "c", "indexes": [index]}},
     ]
-    with replay_all(into, entries, Shape("t", "c", "collection", {}, (index,))) as client:
+    with replay_all(into, entries, CollectionShape("t", "c", "collection", {}, (index,))) as client:
         assert (client["t"]["c"].count_documents({}), list(client["t"]["c"].index_information())) == (2, ["_id_"])
 
 
@@ -330,9 +334,9 @@ def test_time_series_in_the_oplog_is_refused_and_earlier_entries_are_restored(in
         {"op": "c", "ns": "t.$cmd", "o": made, "ts": Timestamp(5, 2)},
     ]
     with MongoServer(into) as server:
-        replay = Replay(server)
+        replay = OplogReplay(server)
         with pytest.raises(errors.Unsupported, match=r"t\.system\.buckets\.ticks at 5,2: .* a time series .* --to 5,1"):
-            replay.apply([(Position(5, e["ts"].inc), bson.encode(e)) for e in entries], may_be_newer=False)
+            replay.apply([(OplogPosition(5, e["ts"].inc), bson.encode(e)) for e in entries], may_be_newer=False)
         replay.finish()
         assert replay.differences() == []
 
@@ -341,18 +345,18 @@ def test_time_series_in_the_oplog_is_refused_and_earlier_entries_are_restored(in
 def test_capped_collection_keeps_its_newest_documents_despite_evictions(into: SecretStr, tells_removals: bool) -> None:
     """The oplog of a dump starts with documents that had been evicted when the dump was read."""
 
-    def entries(first: int, last: int) -> Iterator[tuple[Position, bytes]]:
+    def entries(first: int, last: int) -> Iterator[tuple[OplogPosition, bytes]]:
         for number in range(first, last + 1):
             removal = {"op": "d", "o": {"_id": number - 3}}
             for order, what in enumerate([{"op": "i", "o": {"_id": number}}, *([removal] if tells_removals else [])]):
-                at = Position(number, order + 1)
+                at = OplogPosition(number, order + 1)
                 document = what | {"ns": "t.recent", "ts": _timestamp(at), "v": 2}
                 yield at, bson.encode(document)
 
     with MongoServer(into) as server:
         for lost in (1, 2, 5):
-            replay = Replay(server)
-            replay.begin(Shape("t", "recent", "collection", {"capped": True, "size": 4096, "max": 3}))
+            replay = OplogReplay(server)
+            replay.begin(CollectionShape("t", "recent", "collection", {"capped": True, "size": 4096, "max": 3}))
             dumped = [bson.encode({"_id": number}) for number in (11, 12, 13)]
             replay.load("t.recent", RawBatch.from_documents(dumped))
             for entry in entries(11 - lost, 13):
@@ -396,14 +400,14 @@ def test_small_ranges_are_merged_and_a_running_restore_continues(source: SecretS
             seen = len(archiver.told)
             client["trading"]["t"].insert_one({"_id": number})
             wait_until(lambda: len(archiver.told) > seen, what="it is archived")  # noqa: B023
-    plan = restore_mongo.prepare(catalogue, restore_mongo.Target(), "main")
+    plan = restore_mongo.prepare(catalogue, restore_mongo.OplogTarget(), "main")
     before = [entry for entries in restore_mongo.read_log(catalogue, plan) for entry in entries]
     listed = catalogue.logs(StoreName.MONGODB, "main", backup.incarnation)
     assert len(plan.ranges) >= 5
     assert oplog.merge(catalogue, "main", backup.incarnation, count=len(plan.ranges)) == 0
     assert oplog.merge(catalogue, "main", backup.incarnation, count=2) == len(plan.ranges) - 1
     assert oplog.merge(catalogue, "main", backup.incarnation, count=2) == 0
-    anew = restore_mongo.prepare(catalogue, restore_mongo.Target(), "main")
+    anew = restore_mongo.prepare(catalogue, restore_mongo.OplogTarget(), "main")
     assert (len(anew.ranges), anew.until) == (2, plan.until)
     # A listing between the merge and the deletion shows both.
     both = replace(plan, ranges=(anew.ranges[0], *plan.ranges))
@@ -438,5 +442,5 @@ def _emptied(stack: Stack) -> SecretStr:
     return url
 
 
-def _timestamp(position: Position) -> Timestamp:
+def _timestamp(position: OplogPosition) -> Timestamp:
     return Timestamp(position.seconds, position.increment)

@@ -16,7 +16,7 @@ from tests.older_postgres import MAJORS, older_postgres
 from tests.stores.objects.directory import DirectoryObjects
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.plan.wal import Target, TargetKind, parse_target
+from tiering.backup.plan.wal import RecoveryTarget, TargetKind, parse_target
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
@@ -49,7 +49,7 @@ def test_a_backup_is_proven_and_restored_to_the_row(world: PgWorld) -> None:
         world.await_stored(receiver)
     details = world.backups.prove(backup, datetime.now(UTC))
     assert details["links"] == [backup.backup_id]
-    assert world.rows_at(Target(TargetKind.LATEST)) == set(range(20))
+    assert world.rows_at(RecoveryTarget(TargetKind.LATEST)) == set(range(20))
     assert world.rows_at(parse_target(entries[4].at.isoformat())) == set(range(15))
 
 
@@ -64,7 +64,7 @@ def test_a_restored_directory_starts_without_the_limits_and_with_the_libraries_o
         world = world_of(url, tmp_path)
         world.backup()
     with world.scratch.directory() as private:
-        restored = world.restore(Target(TargetKind.LATEST), private / "data")
+        restored = world.restore(RecoveryTarget(TargetKind.LATEST), private / "data")
         with (
             world.scratch.start(restored.directory, "tiering") as server,
             closing(psycopg2.connect(server.url().get_secret_value())) as connection,

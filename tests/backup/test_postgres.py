@@ -22,12 +22,12 @@ from tests.stores.objects.directory import DirectoryObjects
 from tests.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.plan.wal import Target, TargetKind, parse_target
+from tiering.backup.plan.wal import RecoveryTarget, TargetKind, parse_target
 from tiering.backup.postgres.restore import restore
 from tiering.backup.postgres.wal import archive as wal_archive
 from tiering.backup.postgres.wal.fetch import fetch
 from tiering.backup.postgres.wal.stream import push
-from tiering.backup.postgres.wal.watch import Watch, check_wal_archive
+from tiering.backup.postgres.wal.watch import ArchiveWatch, check_wal_archive
 from tiering.backup.stores.postgres.base_backup import base_backup
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.vault.encrypted import Keyring, Vault
@@ -35,7 +35,7 @@ from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 
 SEED = 20261123
-LATEST = Target(TargetKind.LATEST)
+LATEST = RecoveryTarget(TargetKind.LATEST)
 
 
 @dataclass(frozen=True)
@@ -252,7 +252,7 @@ def test_wal_gap_never_shortens_a_recovery_and_triggers_a_full_backup(history: H
     assert found.report.needs_full
     assert any("has a gap" in problem for problem in found.problems)
     told: list[str] = []
-    watch = Watch(world.catalogue, world.url, SOURCE, told.append, world.backup, patience_seconds=0)
+    watch = ArchiveWatch(world.catalogue, world.url, SOURCE, told.append, world.backup, patience_seconds=0)
     watch.check()
     assert any("ALARM" in line and "has a gap" in line for line in told)
     assert not check_wal_archive(world.catalogue, world.url, SOURCE, patience_seconds=0).report.needs_full
@@ -379,7 +379,7 @@ def lose_twice(world: PgWorld) -> None:
     assert any("GAP" in line for line in world.told)
     with pytest.raises(errors.NotFound):
         world.restore(LATEST, world.stack.directory / "short")
-    Watch(world.catalogue, world.url, SOURCE, world.told.append, world.backup, patience_seconds=0).check()
+    ArchiveWatch(world.catalogue, world.url, SOURCE, world.told.append, world.backup, patience_seconds=0).check()
     with world.scratch.directory() as private:
         world.restore(LATEST, private / "data")
 

@@ -238,7 +238,7 @@ def add_proven(catalogue: Catalogue, at: datetime, cluster: str = "7", **facts: 
     return backup_id
 
 
-def retain_at(catalogue: Catalogue, now: datetime) -> sweep_backups.Retained:
+def retain_at(catalogue: Catalogue, now: datetime) -> sweep_backups.RetentionResult:
     [retained] = sweep_backups.retain(catalogue, MONTH_OF_FULL_BACKUPS, now, "me", apply=True)
     assert not retained.skipped
     return retained

@@ -25,7 +25,7 @@ from tests.bench.ground import Ground, libpq_environment
 from tests.bench.rows import Group, Row, alternate, lower
 from tests.wait import wait_until
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.postgres.wal.stream import Receiver
+from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.stores.postgres.programs import PgTools
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.vault.encrypted import Keyring, Vault
@@ -83,7 +83,7 @@ class Place:
     @contextmanager
     def streaming(self) -> Iterator[None]:
         """Stream WAL, as in production; yield once it has caught up."""
-        receiver, stop = Receiver(self._catalogue, self._url, "main"), threading.Event()
+        receiver, stop = WalReceiver(self._catalogue, self._url, "main"), threading.Event()
         thread = threading.Thread(target=receiver.run, args=(stop,))
         thread.start()
         try:

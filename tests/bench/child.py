@@ -56,7 +56,7 @@ def move(values: dict[str, str], servers: dict[str, int]) -> Found:
     from tests.bench.world import NOW, OWNER, YEAR, begin, opened
     from tiering.embedded.progress import measure_work
     from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle.plan.steps import Step
+    from tiering.lifecycle.plan.steps import MoveStep
     from tiering.model import Transition
 
     def used() -> dict[str, float]:
@@ -68,9 +68,9 @@ def move(values: dict[str, str], servers: dict[str, int]) -> Found:
         libraries_mb, before = peak_mb(), used()
         began = time.perf_counter()
         (move_id,) = begin(stores, dataset, Transition.WARM_TO_COLD)
-        lifecycle.run_moves(stores, [move_id], NOW, OWNER, [Step.SEAL])
-        report = lifecycle.run_moves(stores, [move_id], NOW, OWNER, [Step.CHECK])[0].report
-        lifecycle.run_moves(stores, [move_id], NOW, OWNER, [Step.COPY, Step.VERIFY, Step.COMMIT])
+        lifecycle.run_moves(stores, [move_id], NOW, OWNER, [MoveStep.SEAL])
+        report = lifecycle.run_moves(stores, [move_id], NOW, OWNER, [MoveStep.CHECK])[0].report
+        lifecycle.run_moves(stores, [move_id], NOW, OWNER, [MoveStep.COPY, MoveStep.VERIFY, MoveStep.COMMIT])
         receipt = lifecycle.receipt(stores, move_id)
         seconds = time.perf_counter() - began
         processor = {name: total - before[name] for name, total in used().items()}
@@ -139,16 +139,16 @@ def _move_documents(stores: Any, dataset: Any, transition: Any) -> Found:
     """Time one move: until its copy is the authoritative one, and the removal of the source after that."""
     from tests.bench.world import NOW, OWNER, begin
     from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle.plan.steps import Step
+    from tiering.lifecycle.plan.steps import MoveStep
 
     began = time.perf_counter()
     (move_id,) = begin(stores, dataset, transition, NOW, 1)
     planned = time.perf_counter()
-    for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+    for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY):
         lifecycle.run_moves(stores, [move_id], NOW, OWNER, [step])
     verified = time.perf_counter()
     # This also retires the source, which the ledger's time for the commit leaves out.
-    lifecycle.run_moves(stores, [move_id], NOW, OWNER, [Step.COMMIT])
+    lifecycle.run_moves(stores, [move_id], NOW, OWNER, [MoveStep.COMMIT])
     done = time.perf_counter()
     receipt = lifecycle.receipt(stores, move_id)
     assert receipt.state == "COMMITTED", receipt
@@ -180,13 +180,13 @@ def documents_copy(values: dict[str, str], days: int) -> Found:
         source = ops.hot(stores, dataset)
         unit = Unit(dataset.name, *unit_of(NOW + timedelta(days=days), dataset.unit))
         began = time.perf_counter()
-        tally = ops.Tally()
+        tally = ops.DocumentTally()
         read = tally.passing(read_ahead(source.read(unit)))
         for _ in map_behind(lambda batch: source.documents.insert_missing("copy", batch), read):
             pass
         source.documents.drop("copy")
         with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
-            rows = (typed(batch, dataset)[0] for batch in ops.Tally().passing(source.read(unit)))
+            rows = (typed(batch, dataset)[0] for batch in ops.DocumentTally().passing(source.read(unit)))
             parquet.write_parquet(rows, document_columns(dataset), dataset.key, file, scratch=stores.scratch_dir)
         return {"seconds": time.perf_counter() - began, "rows": tally.fingerprint.row_count}
 
@@ -283,7 +283,7 @@ def adopt(values: dict[str, str], servers: list[int]) -> Found:
     from tests.bench.world import YEAR, opened
     from tiering.cli.ingest.adopt import limit_heaps
     from tiering.ingest.platform import api as ops
-    from tiering.ingest.platform.stores.mongo import Platform
+    from tiering.ingest.platform.stores.mongo import PlatformServer
 
     def quiet(_count: int, _name: str) -> None:
         """Discard progress reports."""
@@ -291,7 +291,7 @@ def adopt(values: dict[str, str], servers: list[int]) -> Found:
     limit_heaps()
     settings = settings_of(values)
     with opened(settings, YEAR) as (stores, _):
-        platform = Platform(settings.hot_mongo_url, [])
+        platform = PlatformServer(settings.hot_mongo_url, [])
         before = _work(servers)
         copied, _ = ops.copy(stores, platform, quiet)
         halfway = _work(servers)
@@ -313,7 +313,7 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
     from tests.bench.world import OWNER, YEAR, opened
     from tiering.ingest.platform.plan.routes import DATASETS
     from tiering.lifecycle import api as moves
-    from tiering.lifecycle.plan.steps import Step, group_moves
+    from tiering.lifecycle.plan.steps import MoveStep, group_moves
     from tiering.lifecycle.steps import run_step
     from tiering.model import Transition
 
@@ -325,7 +325,7 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
                 move_ids = moves.begin_moves(stores, plan)
                 waiting = iter(move_ids)
                 for group in ([next(waiting) for _ in group] for group in group_moves(plan.moves, 1)):
-                    for step in Step:
+                    for step in MoveStep:
                         run_step(stores, step, group, at, OWNER, print)
                 assert not (left := [one for one in moves.receipts(stores, move_ids) if one.state != "COMMITTED"]), (
                     left[0]

@@ -9,7 +9,7 @@ from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row, at_most
 from tests.recovery.drill_world import open_drill_world
 from tiering.embedded import Stack
-from tiering.ingest.seed.api import Scale
+from tiering.ingest.seed.api import SeedScale
 from tiering.model.recovery import Incident
 from tiering.recovery.drill import run_drill
 from tiering.recovery.plan.report import codes_of
@@ -22,7 +22,7 @@ SYMBOLS, DAYS = 20, 4
 def run(ground: Ground) -> Iterator[Row]:
     """Drill on a stack of its own, since a drill needs every store."""
     ground.say(f"a tier-1 drill on {SYMBOLS} symbols, {DAYS} days per age range")
-    scale = Scale(symbols=SYMBOLS, days=DAYS, seed=20)
+    scale = SeedScale(symbols=SYMBOLS, days=DAYS, seed=20)
     with Stack(ground.directory / "drill-stack") as stack, open_drill_world(stack, scale) as world:
         world.beat_on(10)
         kit = world.kit()

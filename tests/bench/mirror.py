@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import tiering.embedded.regions.relay as relay
 from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row
-from tiering.regions.mirror import Mirror, Pair
+from tiering.regions.mirror import BucketMirror, BucketPair
 from tiering.stores.objects.s3 import S3Objects
 
 DELAY_MS, EVERY_SECONDS, SIZE_BYTES = 40, 0.1, 51_200
@@ -50,7 +50,7 @@ def put(objects: S3Objects, key: str) -> None:
 
 
 @contextmanager
-def running(mirror: Mirror, ground: Ground) -> Iterator[None]:
+def running(mirror: BucketMirror, ground: Ground) -> Iterator[None]:
     """Let a mirror follow while the body runs, however that ends."""
     stop = threading.Event()
     worker = threading.Thread(target=mirror.run, args=(stop, ground.say))
@@ -70,7 +70,7 @@ def measure(ground: Ground) -> Iterator[Row]:
     for bucket in (source, target):
         bucket.ensure_bucket()
     with far(ground, settings.s3_url) as url:
-        mirror = Mirror(Pair("backups", "far", source, replace(target, endpoint_url=url)), DAY, None)
+        mirror = BucketMirror(BucketPair("backups", "far", source, replace(target, endpoint_url=url)), DAY, None)
         put(source, f"log/{0:08}")
         mirror.catch_up()
         written, seen = {}, {}

@@ -22,8 +22,8 @@ from tiering.context import load_policies
 from tiering.embedded import Stack
 from tiering.model.backup import BackupKind, StoreName
 from tiering.monitor.api import open_targets
-from tiering.monitor.pages.site import Site
-from tiering.monitor.pages.sources import Sources
+from tiering.monitor.pages.site import MonitorSite
+from tiering.monitor.pages.sources import PageSources
 from tiering.monitor.plan.history import POLLS_MAX
 from tiering.monitor.polling import Poller
 from tiering.stores.opening import open_stores
@@ -57,7 +57,7 @@ def run(ground: Ground) -> Iterator[Row]:
     took, poller.state = [], replace(state, now=state.now + 15 * POLLS_MAX)
     for _ in range(9):
         began = time.process_time()
-        _, page = Site(poller).get("/stores/storage?range=24h")
+        _, page = MonitorSite(poller).get("/stores/storage?range=24h")
         took.append((time.process_time() - began) * 1000)
     note = f"CPU time of {LOOKS} polls of {len(targets)} targets, {len(state.values)} metrics"
     yield at_most("monitor.look_cpu_ms", "ms", look_ms, LOOK_MS_MAX, note, None, "")
@@ -76,7 +76,7 @@ def run_overview(ground: Ground) -> Iterator[Row]:
     ground.settle()
     servers = [psutil.Process(process.pid) for process in ground.stack.status().values() if process]
     with open_stores(settings, load_policies(settings.policies)) as stores:
-        site = Site(Poller([]), Sources(settings, stores, is_reused=False), wait_seconds=600)
+        site = MonitorSite(Poller([]), PageSources(settings, stores, is_reused=False), wait_seconds=600)
         site.get("/")  # connects, and compiles the templates
         own, others = _cpu_seconds([psutil.Process()]), _cpu_seconds(servers, with_children=True)
         for _ in range(OVERVIEWS):

@@ -19,8 +19,8 @@ from tests.access.replay import Belady, Future, Lru, Slot, foresee, foreseen, re
 from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row
 from tiering.access.preload.fit import fit
-from tiering.access.preload.keys import Lives, symbol_of
-from tiering.access.preload.plan.habits import Habits
+from tiering.access.preload.keys import SlotTtls, symbol_of
+from tiering.access.preload.plan.habits import ReadHabits
 from tiering.access.preload.plan.model import rejection_reason
 
 FIRST, DAYS, HELD_OUT = date(2026, 3, 2), 26, 3
@@ -60,8 +60,8 @@ def play(seed: int, entries: int, **desk_options: int) -> Played:
     first = [number for number, day in enumerate(days) if day.is_open][-HELD_OUT]
     names = desk.habits
     symbols = {name: number for number, name in enumerate(dict.fromkeys(map(symbol_of, names)))}
-    habits = Habits(np.array([symbols[symbol_of(name)] for name in names], np.int64), desk.readers)
-    lives = Lives(names, "CN")
+    habits = ReadHabits(np.array([symbols[symbol_of(name)] for name in names], np.int64), desk.readers)
+    lives = SlotTtls(names, "CN")
     model, scores = fit(habits, [day.reads for day in days[:first]], lives, seed)
     assert not rejection_reason(scores), rejection_reason(scores)
     held_out = days[first:]

@@ -11,9 +11,9 @@ from tests.deletion.notes import COLD, DATASETS, HOT, TABLE, TODAY, WARM
 from tests.history.kill import run_killed
 from tiering.context import opened
 from tiering.deletion import api
-from tiering.deletion.condition import Condition
+from tiering.deletion.condition import DeleteCondition
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
 from tiering.stores.ledger.trash import cancel_move
 
@@ -31,7 +31,7 @@ def stop_before_commit(site, dataset, transition):
     with stores_of(site, dataset) as (stores, definition):
         plan = lifecycle.plan_dataset(stores, definition, TODAY, [transition])
         assert plan.moves
-        steps = [step for step in Step if step is not Step.COMMIT]
+        steps = [step for step in MoveStep if step is not MoveStep.COMMIT]
         lifecycle.run_moves(stores, lifecycle.begin_moves(stores, plan), TODAY, "a run that dies", steps)
 
 
@@ -39,7 +39,7 @@ def stop_before_commit(site, dataset, transition):
 def test_a_hot_row_that_is_corrected_after_the_query_stays(site, dataset):
     site.write(dataset, [HOT])
     with stores_of(site, dataset) as (stores, definition):
-        selection = api.select(stores, definition, Condition(stores, definition, "note = 'first'", TODAY).find)
+        selection = api.select(stores, definition, DeleteCondition(stores, definition, "note = 'first'", TODAY).find)
         site.write(dataset, [HOT], ["anna"], "corrected")
         assert api.delete(stores, selection, TODAY, "test").row_count == 1
     assert site.rows(dataset) == [(("anna", HOT), "corrected")]
@@ -54,7 +54,7 @@ def test_a_row_that_is_corrected_during_the_delete_goes_only_if_it_still_matches
     with stores_of(site, dataset) as (stores, definition):
 
         def find(span):
-            found = Condition(stores, definition, "note LIKE 'first%'", TODAY).find(span)
+            found = DeleteCondition(stores, definition, "note LIKE 'first%'", TODAY).find(span)
             if next(queries) == after_query:
                 site.write(dataset, [HOT, WARM, COLD], ["anna"], "corrected")
                 site.write(dataset, [HOT, WARM], ["bert"], "first, and still wrong")

@@ -11,7 +11,7 @@ from pathlib import Path
 from prefect.workers.process import ProcessWorker
 
 from tiering.embedded.processes import inherited_environment
-from tiering.prefect_api import Server
+from tiering.prefect_api import PrefectServer
 
 LOGIN = "admin:s3cr3t-login"
 VOLATILE = ("estimated_run_time", "estimated_start_time_delta")
@@ -22,7 +22,7 @@ VOLATILE = ("estimated_run_time", "estimated_start_time_delta")
 class Shared:
     """The server, the variables of its clients, and the paths of the other project's objects."""
 
-    api: Server
+    api: PrefectServer
     client: dict[str, str]
     theirs: list[str]
 

@@ -74,7 +74,7 @@ class Story:
         self._newest = {dataset.name: self._newest_row(dataset) for dataset in self.datasets}
         self._planned: dict[str, tuple[list[Residence], tuple[Move, ...]]] = {}
 
-    def _scale(self, dataset: Dataset) -> expectations.Scale:
+    def _scale(self, dataset: Dataset) -> expectations.SeedScale:
         return scale_of(dataset.policy.name)
 
     def change(self, unit: Unit, /, **changed: object) -> None:

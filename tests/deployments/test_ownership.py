@@ -12,12 +12,12 @@ import pytest
 
 from deployments import bringup
 from deployments.external import find_external, remove_ours
-from deployments.ownership import Installation, choose_pool, is_unmarked_ours
+from deployments.ownership import InstallationIdentity, choose_pool, is_unmarked_ours
 from tiering import errors
 from tiering.embedded import Stack, find_given_services
 from tiering.embedded.ports import choose_port
 from tiering.monitor.orchestration import examine_prefect
-from tiering.prefect_api import Server
+from tiering.prefect_api import PrefectServer
 from tiering.settings import load_prefect_server, load_settings
 
 THEIRS = "https://prefect.example/api"
@@ -101,7 +101,7 @@ def test_name_entrypoint_and_tag_do_not_make_a_deployment_ours():
     assert choose_pool([{"name": "local", "type": "process", "base_job_template": {}}], [found]) == "tiering"
     assert choose_pool([{"name": "local", "type": "process"}], [], if_unused=True) == "local"
     assert choose_pool([{"name": "local", "type": "process"}], [found], if_unused=True) == "tiering"
-    assert not Installation("/app", "s3.a/lake").may_be(Installation("/app", "s3.b/lake"))
+    assert not InstallationIdentity("/app", "s3.a/lake").may_be(InstallationIdentity("/app", "s3.b/lake"))
 
 
 def test_doctor_is_silent_without_a_server_and_names_one_that_is_away(monkeypatch):
@@ -124,7 +124,7 @@ def answering(version):
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        with closing(Server({"PREFECT_API_URL": f"http://127.0.0.1:{server.server_port}/api"})) as client:
+        with closing(PrefectServer({"PREFECT_API_URL": f"http://127.0.0.1:{server.server_port}/api"})) as client:
             yield client
         server.shutdown()
 

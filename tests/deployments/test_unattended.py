@@ -15,7 +15,7 @@ from deployments.runs import reconcile
 from deployments.runtime.lost_runs import SILENCE_MAX, LostRuns
 from tests.deployments.shared_server import add_run
 from tests.faults.power_cuts import TO_COLD, TO_WARM, installed
-from tiering.embedded.processes import Command, is_running, spawn, stop
+from tiering.embedded.processes import ServerCommand, is_running, spawn, stop
 from tiering.launch import command_of
 
 
@@ -116,7 +116,7 @@ def supervised(site):
     log = site.directory / "supervisor.log"
     log.unlink(missing_ok=True)
     command = command_of("tiering.cli", "up", "--foreground")
-    supervisor = spawn(Command("supervisor", command, log, site.environment, site.directory))
+    supervisor = spawn(ServerCommand("supervisor", command, log, site.environment, site.directory))
     try:
         site.wait_until(lambda: "supervising" in log.read_text() or not is_running(supervisor), "the supervisor")
         assert is_running(supervisor), log.read_text()

@@ -26,10 +26,10 @@ from tests.flows.world import PROJECT, environment
 from tests.prefect_server import serve
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.processes import Command, spawn, stop
+from tiering.embedded.processes import ServerCommand, spawn, stop
 from tiering.embedded.state import env_line
 from tiering.launch import command_of
-from tiering.prefect_api import Server
+from tiering.prefect_api import PrefectServer
 
 pytestmark = pytest.mark.slow
 
@@ -80,7 +80,7 @@ def server(stack):
     with serve(stack, "their_prefect", **strict) as served:
         client = served.client | {"PREFECT_API_AUTH_STRING": LOGIN}
         del client["PREFECT_API_SSL_CERT_FILE"]
-        with closing(Server(client)) as api:
+        with closing(PrefectServer(client)) as api:
             add_secret(api, "notify", "json://hook-token@127.0.0.1:9")
             yield Shared(api, client, add_other_project(api))
 
@@ -325,7 +325,7 @@ def test_a_stock_worker_in_a_stock_pool_runs_flows_with_secrets_from_blocks(shar
     command = [sys.executable, "-m", "prefect", "worker", "start", "--pool", "prod"]
     theirs = {"PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "600", "PREFECT_LOGGING_EXTRA_LOGGERS": "dbt,dlt"}
     variables = shared.environment(PREFECT_WORKER_QUERY_SECONDS="1", **theirs)
-    worker = spawn(Command("worker", command, project / "worker.log", variables, Path("/")))
+    worker = spawn(ServerCommand("worker", command, project / "worker.log", variables, Path("/")))
     try:
         state = run_to_end(shared, "tell/a", file=str(project / "told"), waits=True)
     finally:

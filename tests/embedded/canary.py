@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.bench.flow.runs import Api
 from tiering.embedded import Stack
 from tiering.embedded.processes import find_descendants
-from tiering.embedded.state import State
+from tiering.embedded.state import StackState
 
 OWN_SECRETS = {
     "postgres": (),
@@ -23,7 +23,7 @@ OWN_SECRETS = {
 ANSWERS = ("flow_runs", "task_runs", "deployments", "artifacts", "logs", "work_pools", "block_documents", "variables")
 
 
-def secrets_of(state: State) -> dict[str, str]:
+def secrets_of(state: StackState) -> dict[str, str]:
     """Return all secrets of a stack, including the former ones of a rotation."""
     record = json.loads((state.directory / "stack.json").read_text())
     return record["secrets"] | {f"former {name}": value for name, value in record.get("former", {}).items() if value}

@@ -7,13 +7,13 @@ import signal
 from pathlib import Path
 
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, bare_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop
 
 ETCD = shutil.which("etcd")
 
 
 def run_server(until_end, home, *words, ended_by=signal.SIGTERM):
-    command = Command(Path(words[0]).name, words, home / "log", bare_environment(home), home, unprivileged=True)
+    command = ServerCommand(Path(words[0]).name, words, home / "log", bare_environment(home), home, unprivileged=True)
     until_end.callback(stop, spawn(command), ended_by, 60)
 
 

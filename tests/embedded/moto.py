@@ -14,7 +14,7 @@ import urllib.request
 from pathlib import Path
 
 from tiering.embedded.errors import StackError
-from tiering.embedded.processes import Command, bare_environment, spawn, stop, wait_ready
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop, wait_ready
 
 STOP_SECONDS = 5.0
 ATTEMPTS = 3
@@ -70,7 +70,7 @@ class Moto:
         arguments: list[str | Path] = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(self._port)]
         environment = bare_environment(directory)
         log = directory / "moto.log"
-        self._process = spawn(Command("moto", arguments, log, environment, directory))
+        self._process = spawn(ServerCommand("moto", arguments, log, environment, directory))
         try:
             wait_ready("moto", self._process, log, self._answers)
         except StackError:

@@ -14,7 +14,7 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.access import SESSION
 from tiering.settings import Settings, load_settings
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres, fetch
 
@@ -59,7 +59,7 @@ def running_programs(env_file: Path) -> Iterator[Programs]:
     """Start them all."""
     settings, programs = load_settings(env_file), Programs()
     assert settings.hot_mongo_url
-    hot, documents = Postgres(settings.hot_pg_url, "hot"), Documents(settings.hot_mongo_url, "hot")
+    hot, documents = Postgres(settings.hot_pg_url, "hot"), MongoDatabase(settings.hot_mongo_url, "hot")
     keys = settings.s3_access_key, settings.s3_secret_key
     files = S3Objects(settings.s3_url, settings.files_bucket, *keys, settings.s3_region)
 
@@ -73,7 +73,7 @@ def running_programs(env_file: Path) -> Iterator[Programs]:
 
     def ping_newly_opened() -> None:
         assert settings.hot_mongo_url
-        with closing(Documents(settings.hot_mongo_url, "hot")) as opened:
+        with closing(MongoDatabase(settings.hot_mongo_url, "hot")) as opened:
             opened.collections()
 
     work: dict[str, Callable[[], object]] = {

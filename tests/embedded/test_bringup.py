@@ -34,7 +34,7 @@ from tiering.backup.vault.opening import vault_of
 from tiering.embedded import Stack
 from tiering.model.backup import StoreName
 from tiering.settings import RecoverySettings, Settings
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.servers.heartbeat import PostgresBeats
@@ -237,7 +237,7 @@ def test_all_secrets_rotate_while_applications_keep_working(project: Path, tmp_p
     keys = settings.s3_access_key, settings.s3_secret_key
     with closing(Postgres(settings.hot_pg_url, "hot")) as database, pytest.raises(errors.AccessDenied):
         database.transaction("ask", "it").__enter__()
-    with closing(Documents(settings.hot_mongo_url, "hot")) as documents, pytest.raises(errors.AccessDenied):
+    with closing(MongoDatabase(settings.hot_mongo_url, "hot")) as documents, pytest.raises(errors.AccessDenied):
         documents.collections()
     with pytest.raises(errors.AccessDenied):
         list(S3Objects(settings.s3_url, settings.files_bucket, *keys, settings.s3_region).list(""))

@@ -25,8 +25,8 @@ from tiering.embedded import Stack
 from tiering.embedded.binaries import find_secantus
 from tiering.embedded.errors import StackError
 from tiering.embedded.migration.secantus import KEPT, NEEDS_BACKUP, NEW, OLD, needs_migration
-from tiering.embedded.processes import Command, bare_environment, is_running, spawn, stop
-from tiering.embedded.state import State
+from tiering.embedded.processes import ServerCommand, bare_environment, is_running, spawn, stop
+from tiering.embedded.state import StackState
 
 pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="SecantusDB has no wheel for this Python")
 PROJECT = Path(__file__).parents[2]
@@ -61,7 +61,9 @@ def start_secantus(state, *options):
     directory = state.directory / "mongo"
     arguments = [find_secantus(), "--host", "127.0.0.1", "--port", str(state.port("mongo")), *options]
     arguments += ["--storage-path", directory / "data", "--cache-size", "256M"]
-    process = spawn(Command("mongo", arguments, directory.with_name("old.log"), bare_environment(directory), directory))
+    process = spawn(
+        ServerCommand("mongo", arguments, directory.with_name("old.log"), bare_environment(directory), directory)
+    )
     state.record_process("mongo", process)
     url = f"mongodb://127.0.0.1:{state.port('mongo')}"
     wait_until(lambda: answers(url), "SecantusDB")
@@ -72,7 +74,7 @@ def start_secantus(state, *options):
 def original(tmp_path_factory):
     directory = tmp_path_factory.mktemp("secantus")
     (directory / "mongo").mkdir()
-    state = State(directory)
+    state = StackState(directory)
     process, url = start_secantus(state)
     try:
         with MongoClient(url) as client:

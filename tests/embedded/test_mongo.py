@@ -11,7 +11,7 @@ from pymongo.errors import OperationFailure
 
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.mongo import Mongo
+from tiering.embedded.mongo import EmbeddedMongo
 from tiering.embedded.processes import spawn, wait_ready
 
 
@@ -35,7 +35,7 @@ def test_glibc_tunables_do_not_reach_mongod_and_a_taken_port_is_replaced(tmp_pat
 
 def test_new_server_refuses_access_before_its_user_exists(tmp_path):
     stack = Stack(tmp_path, ())
-    mongo = Mongo(stack.state, "mongo.new")
+    mongo = EmbeddedMongo(stack.state, "mongo.new")
     mongo.prepare()
     [command] = mongo.commands()
     stack.state.record_process(mongo.name, process := spawn(command))

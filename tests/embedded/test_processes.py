@@ -18,8 +18,8 @@ from tests.wait import run_program, wait_until
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port, is_port_free, keep_port
 from tiering.embedded.processes import (
-    Command,
-    Process,
+    ProcessIdentity,
+    ServerCommand,
     find_descendants,
     find_server,
     inspect_portably,
@@ -41,16 +41,16 @@ def child(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
         started.kill()
 
 
-def identify(pid: int) -> Process:
-    return Process(pid, str(read_start(pid)))
+def identify(pid: int) -> ProcessIdentity:
+    return ProcessIdentity(pid, str(read_start(pid)))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="earlier releases ran on Linux only")
 def test_a_server_recorded_by_an_earlier_release_is_recognised(child) -> None:
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     ticks = int(Path(f"/proc/{child.pid}/stat").read_text().split()[21])
-    assert is_running(Process(child.pid, f"{boot}/{ticks}"))
-    assert not is_running(Process(child.pid, f"{boot}/{ticks - 1}"))
+    assert is_running(ProcessIdentity(child.pid, f"{boot}/{ticks}"))
+    assert not is_running(ProcessIdentity(child.pid, f"{boot}/{ticks - 1}"))
 
 
 @pytest.mark.slow
@@ -145,7 +145,7 @@ def test_a_program_runs_only_after_it_has_been_recorded(tmp_path):
         raise OSError("the record cannot be written")
 
     with pytest.raises(OSError, match="record"):
-        spawn(Command("touch", ["/usr/bin/touch", tmp_path / "unrecorded"], tmp_path / "log"), fail)
-    spawn(Command("touch", ["/usr/bin/touch", tmp_path / "recorded"], tmp_path / "log"), recorded.append)
+        spawn(ServerCommand("touch", ["/usr/bin/touch", tmp_path / "unrecorded"], tmp_path / "log"), fail)
+    spawn(ServerCommand("touch", ["/usr/bin/touch", tmp_path / "recorded"], tmp_path / "log"), recorded.append)
     wait_until(lambda: not any(map(is_running, recorded)), "both to end")
     assert sorted(file.name for file in tmp_path.iterdir()) == ["log", "recorded"]

@@ -12,7 +12,7 @@ from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
 from tiering.embedded.scratch.servers import scratch_mongo
-from tiering.embedded.state import Origin, Program
+from tiering.embedded.state import ProgramOrigin, ServerProgram
 from tiering.embedded.writers import detect_writer
 
 STRAYS = {
@@ -47,9 +47,9 @@ def offline(stack, tmp_path, monkeypatch):
 def test_recorded_programs_are_not_replaced_by_those_on_path(stack, strays):
     recorded = {name: stack.state.program(name) for name in ("postgres", "mongo", "s3")}
     assert [(one.product, one.origin) for one in recorded.values()] == [
-        ("PostgreSQL", Origin.CONDA),
-        ("MongoDB", Origin.CONDA),
-        ("SeaweedFS", Origin.WHEEL),
+        ("PostgreSQL", ProgramOrigin.CONDA),
+        ("MongoDB", ProgramOrigin.CONDA),
+        ("SeaweedFS", ProgramOrigin.WHEEL),
     ]
     with stack.postgres.connect("postgres") as connection:
         assert divmod(connection.server_version, 10_000) == recorded["postgres"].version
@@ -59,13 +59,13 @@ def test_recorded_programs_are_not_replaced_by_those_on_path(stack, strays):
 def test_a_new_stack_takes_the_locked_servers_although_path_has_others(stack, strays, tmp_path):
     chosen = Stack(tmp_path / "new").changed_programs()
     assert len(chosen) == 4
-    assert not [one for one in chosen.values() if one.origin is Origin.PATH]
+    assert not [one for one in chosen.values() if one.origin is ProgramOrigin.PATH]
 
 
 def test_path_comes_first_on_request_and_only_for_new_data(stack, strays, tmp_path, monkeypatch):
     monkeypatch.setenv("TIERING_SERVERS_PREFER_PATH", "true")
     chosen = Stack(tmp_path / "new").changed_programs()
-    assert {name for name, one in chosen.items() if one.origin is Origin.PATH} == {"postgres", "redis", "mongo"}
+    assert {name for name, one in chosen.items() if one.origin is ProgramOrigin.PATH} == {"postgres", "redis", "mongo"}
     assert find_postgres_bin() == strays
     assert Stack(stack.directory, {"postgres", "mongo"}).changed_programs() == {}
 
@@ -85,7 +85,7 @@ def test_offline_a_new_stack_runs_on_path_and_stays_there(offline, tmp_path, mon
 
 def test_offline_an_existing_stack_does_not_fall_back_to_path(offline, strays, tmp_path):
     old = Stack(tmp_path / "old", {"redis"})
-    old.state.record_program("redis", Program("Redis", (8, 8, 0), "/gone/redis-server", Origin.CONDA))
+    old.state.record_program("redis", ServerProgram("Redis", (8, 8, 0), "/gone/redis-server", ProgramOrigin.CONDA))
     with pytest.raises(StackError, match="TIERING_SERVERS_MIRROR"):
         old.up()
     assert old.state.program("redis").path == "/gone/redis-server"
@@ -108,7 +108,10 @@ def test_scratch_servers_never_download(offline, tmp_path, monkeypatch):
     ],
 )
 def test_data_that_the_locked_server_cannot_open_is_refused_by_name(stack, strays, tmp_path, service, product, version):
-    old, writer = Stack(tmp_path / "old", {service}), Program(product, version, "/gone/server", Origin.PATH)
+    old, writer = (
+        Stack(tmp_path / "old", {service}),
+        ServerProgram(product, version, "/gone/server", ProgramOrigin.PATH),
+    )
     old.state.record_program(service, writer)
     with pytest.raises(StackError, match=f"written by {writer}.*Put {writer} back at /gone/server"):
         old.up()
@@ -122,6 +125,8 @@ def test_a_newer_lock_replaces_an_older_one_of_the_same_major_version(stack, tmp
 
 def test_the_writers_of_unrecorded_directories_are_read_from_their_files(stack, redis_url):
     postgres = stack.state.program("postgres")
-    assert detect_writer(stack.directory, "postgres") == Program("PostgreSQL", (18,), postgres.path, Origin.PATH)
-    assert detect_writer(stack.directory, "s3").origin is Origin.WHEEL
+    assert detect_writer(stack.directory, "postgres") == ServerProgram(
+        "PostgreSQL", (18,), postgres.path, ProgramOrigin.PATH
+    )
+    assert detect_writer(stack.directory, "s3").origin is ProgramOrigin.WHEEL
     assert str(detect_writer(stack.directory / "redis-cluster", "redis")) == "Redis 8.8"

@@ -14,7 +14,7 @@ import pytest
 
 from tiering.embedded.errors import StackError
 from tiering.embedded.processes import (
-    Command,
+    ServerCommand,
     find_descendants,
     inherited_environment,
     is_running,
@@ -22,7 +22,7 @@ from tiering.embedded.processes import (
     stop,
     wait_ready,
 )
-from tiering.embedded.progress import POLL_SECONDS, Progress
+from tiering.embedded.progress import POLL_SECONDS, WaitProgress
 
 COMPUTE = "while True: pass"
 SLEEP = "import time; time.sleep(3600)"
@@ -44,7 +44,7 @@ def processes() -> Iterator[list[subprocess.Popen[bytes]]]:
             stop(child, signal.SIGKILL, 10.0)
 
 
-def _cause(progress: Progress, seconds: float) -> str:
+def _cause(progress: WaitProgress, seconds: float) -> str:
     """Wait until a stall is reported, or for at most `seconds`; return the cause."""
     ends_at = time.monotonic() + seconds
     while not (cause := progress.stalled()) and time.monotonic() < ends_at:
@@ -54,35 +54,35 @@ def _cause(progress: Progress, seconds: float) -> str:
 
 def test_hung_process_is_reported_as_stalled(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     processes.append(_spawn(SLEEP, tmp_path))
-    assert "no progress for 2 s" in _cause(Progress(lambda: [processes[0].pid], idle_seconds_max=2), 600)
+    assert "no progress for 2 s" in _cause(WaitProgress(lambda: [processes[0].pid], idle_seconds_max=2), 600)
 
 
 @pytest.mark.slow
 def test_cpu_use_of_a_child_counts_as_progress(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {COMPUTE + ' # child'!r}])"
     processes.append(_spawn(parent, tmp_path))
-    assert _cause(Progress(lambda: [processes[0].pid], idle_seconds_max=2), 8) == ""
+    assert _cause(WaitProgress(lambda: [processes[0].pid], idle_seconds_max=2), 8) == ""
 
 
 @pytest.mark.slow
 def test_busy_loop_hits_the_cpu_limit(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     processes.append(_spawn(COMPUTE, tmp_path))
-    progress = Progress(lambda: [processes[0].pid], work_seconds_max=1.5)
+    progress = WaitProgress(lambda: [processes[0].pid], work_seconds_max=1.5)
     assert "CPU seconds" in _cause(progress, 600)
 
 
 def test_changing_marker_counts_as_progress(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     processes.append(_spawn(SLEEP, tmp_path))
-    progress = Progress(lambda: [processes[0].pid], markers=lambda: int(time.monotonic()), idle_seconds_max=2)
+    progress = WaitProgress(lambda: [processes[0].pid], markers=lambda: int(time.monotonic()), idle_seconds_max=2)
     assert _cause(progress, 6) == ""
 
 
 PAUSED = """\
 import sys
 from pathlib import Path
-from tiering.embedded.progress import Progress
+from tiering.embedded.progress import WaitProgress
 
-progress = Progress(lambda: [int(sys.argv[1])], idle_seconds_max=5)
+progress = WaitProgress(lambda: [int(sys.argv[1])], idle_seconds_max=5)
 Path("waits").touch()
 while not Path("ready").exists():
     if cause := progress.stalled():
@@ -113,14 +113,14 @@ def test_suspend_does_not_count_as_a_stall(processes: list[subprocess.Popen[byte
 def test_server_exit_fails_at_once_with_its_log(tmp_path: Path) -> None:
     log = tmp_path / "log"
     script = "import sys; sys.exit('the port is taken')"
-    process = spawn(Command("server", [sys.executable, "-c", script], log, inherited_environment(), tmp_path))
+    process = spawn(ServerCommand("server", [sys.executable, "-c", script], log, inherited_environment(), tmp_path))
     with pytest.raises(StackError, match="the process exited(.|\n)*the port is taken"):
         wait_ready("server", process, log, lambda: False)
 
 
 def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     log, script = tmp_path / "log", "import signal; signal.signal(15, signal.SIG_IGN); print(1, flush=True); "
-    command = Command("deaf", [sys.executable, "-c", script + SLEEP], log, inherited_environment(), tmp_path)
+    command = ServerCommand("deaf", [sys.executable, "-c", script + SLEEP], log, inherited_environment(), tmp_path)
     process = spawn(command)
     wait_ready("deaf", process, log, lambda: "1" in log.read_text())
     stop(process, signal.SIGTERM, 1.0)

@@ -17,7 +17,7 @@ import pytest
 from tests.children import DONE, GO, Child
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.postgres import Postgres
+from tiering.embedded.postgres import EmbeddedPostgres
 from tiering.embedded.processes import find_server, is_running
 
 SLOTS = "SELECT slot_name FROM pg_replication_slots ORDER BY 1"
@@ -38,7 +38,7 @@ def none_left(running: Stack) -> Iterator[None]:
     running.set_replicas(0)
 
 
-def query(server: Postgres, statement: str) -> list[Any]:
+def query(server: EmbeddedPostgres, statement: str) -> list[Any]:
     with server.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute(statement)
         return [value for (value,) in cursor.fetchall()]

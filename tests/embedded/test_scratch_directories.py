@@ -8,7 +8,7 @@ from tests.wait import run_program
 from tiering.embedded.processes import is_running
 from tiering.embedded.scratch.directories import remove_abandoned, scratch_directory
 from tiering.embedded.scratch.servers import scratch_s3
-from tiering.embedded.state import State
+from tiering.embedded.state import StackState
 
 KILLED = """
 import os, pathlib, signal, sys
@@ -23,7 +23,7 @@ def test_the_next_use_stops_the_servers_of_a_killed_process_and_no_others(tmp_pa
     with scratch_s3(tmp_path) as alive:
         run_program([sys.executable, "-c", KILLED, tmp_path])
         (left,) = set(tmp_path.iterdir()) - {alive.directory}
-        orphan = State(left).process("s3")
+        orphan = StackState(left).process("s3")
         assert is_running(orphan)
         with scratch_directory(tmp_path, "tpg-") as directory:
             assert not is_running(orphan)

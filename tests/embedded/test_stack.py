@@ -28,7 +28,15 @@ from tiering.cli.commands import run
 from tiering.embedded import SERVICES, Stack, find_given_services
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.errors import StackError
-from tiering.embedded.processes import NOBODY, Command, Process, is_open_to_all, is_running, read_start, run_tool
+from tiering.embedded.processes import (
+    NOBODY,
+    ProcessIdentity,
+    ServerCommand,
+    is_open_to_all,
+    is_running,
+    read_start,
+    run_tool,
+)
 from tiering.scaling.redis import EmbeddedMasters
 
 PROJECT = Path(__file__).resolve().parents[2]
@@ -181,8 +189,8 @@ def test_backup_key_is_generated_once_and_a_rotated_one_is_kept(full: Stack, tmp
 
 def test_reused_pid_is_not_mistaken_for_our_server() -> None:
     mine = os.getpid()
-    assert is_running(Process(mine, str(read_start(mine))))
-    assert not is_running(Process(mine, "another boot/1"))
+    assert is_running(ProcessIdentity(mine, str(read_start(mine))))
+    assert not is_running(ProcessIdentity(mine, "another boot/1"))
 
 
 @pytest.mark.slow
@@ -264,7 +272,7 @@ def test_program_under_a_private_directory_can_access_its_siblings(tmp_path: Pat
     program = Path(shutil.copy(shutil.which("env") or "", closed))
     look = "import os, sys; print(os.getuid(), os.access(sys.argv[1], os.X_OK))"
     arguments = [program, sys.executable, "-c", look, program]
-    seen = run_tool(Command("look", arguments, Path(os.devnull), {"PATH": os.defpath}, closed, unprivileged=True))
+    seen = run_tool(ServerCommand("look", arguments, Path(os.devnull), {"PATH": os.defpath}, closed, unprivileged=True))
     assert seen.split() == [str(NOBODY), "True"]
 
 

@@ -16,8 +16,8 @@ from types import TracebackType
 from tiering.embedded.errors import StackError, read_log_tail
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import (
-    Command,
-    Process,
+    ProcessIdentity,
+    ServerCommand,
     inherited_environment,
     run_tool,
     spawn,
@@ -57,7 +57,7 @@ class Timescale:
         self._directory = directory
         self._log = directory / "timescale.log"
         self._port = choose_port(set())
-        self._process: Process | None = None
+        self._process: ProcessIdentity | None = None
 
     @property
     def url(self) -> str:
@@ -69,7 +69,7 @@ class Timescale:
         self._install()
         node = shutil.which("node") or "node"
         self._log.unlink(missing_ok=True)
-        command = Command(
+        command = ServerCommand(
             "timescale",
             [node, "server.mjs", str(self._port)],
             self._log,
@@ -105,10 +105,12 @@ class Timescale:
             "--no-package-lock",
         ]
         npm = shutil.which("npm") or "npm"
-        run_tool(Command("npm install", [npm, "install", *flags], self._log, inherited_environment(), self._directory))
+        run_tool(
+            ServerCommand("npm install", [npm, "install", *flags], self._log, inherited_environment(), self._directory)
+        )
         marker.write_text(wanted)
 
-    def _wait_ready(self, process: Process) -> None:
+    def _wait_ready(self, process: ProcessIdentity) -> None:
         try:
             wait_ready("timescale", process, self._log, lambda: READY in read_log_tail(self._log))
         except StackError as exc:

@@ -14,11 +14,11 @@ from tests.lifecycle.documents.document_world import open_documents
 from tests.lifecycle.world import NOW, days_ago
 from tiering.access import SESSION
 from tiering.erasure.api import erase, plan_erasure, verify
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.model import Tier
 from tiering.settings import Settings
 
-WHO = Person(PERSON)
+WHO = DataSubject(PERSON)
 
 
 def posts(days: int, seed: str) -> list[dict[str, Any]]:
@@ -47,9 +47,9 @@ def check(settings: Settings) -> None:
         assert certificate["complete"]
         assert world.seen() == before
         assert len(before) == 12
-        assert erase(world.stores, Person("4711"), "request 31", "test", NOW)["complete"]
+        assert erase(world.stores, DataSubject("4711"), "request 31", "test", NOW)["complete"]
         assert len(world.seen()) == 9
-        assert verify(world.stores, Person(NEIGHBOUR)).hits
+        assert verify(world.stores, DataSubject(NEIGHBOUR)).hits
 
 
 def test_documents_of_every_tier(fresh_settings: Settings) -> None:

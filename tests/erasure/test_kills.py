@@ -12,7 +12,7 @@ from tests.erasure.erase_world import PERSON, fill, open_people
 from tests.lifecycle.world import NOW
 from tests.seeds import choose_seed
 from tiering.erasure.api import erase, plan_erasure
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.lifecycle.audit import check_chain
 from tiering.lifecycle.fsck import fsck
 from tiering.settings import Settings
@@ -26,7 +26,7 @@ def erase_person(line: Connection, settings: Settings) -> None:
     """Run the erasure in a child process."""
     with open_people(settings) as people:
         line.send(GO)
-        erase(people.stores, Person(PERSON), "request 27", "child", NOW)
+        erase(people.stores, DataSubject(PERSON), "request 27", "child", NOW)
         line.send(DONE)
 
 
@@ -36,13 +36,13 @@ def test_rerun_completes_a_killed_erasure(fresh_settings: Settings) -> None:
     with open_people(fresh_settings) as people:
         fill(people, users=10)
         before = people.others()
-        found = {item.place: item.row_count for item in plan_erasure(people.stores, Person(PERSON)).found}
+        found = {item.place: item.row_count for item in plan_erasure(people.stores, DataSubject(PERSON)).found}
         kills = 0
         while kills < KILLS and not kill_after(dice.uniform(0.05, 0.4) * (1 + kills), erase_person, fresh_settings):
             kills += 1
         print("kills", kills)
         assert kills > 2
-        certificate = erase(people.stores, Person(PERSON), "request 27", "test", NOW)
+        certificate = erase(people.stores, DataSubject(PERSON), "request 27", "test", NOW)
         assert certificate["proof"]["hits"] == []
         assert certificate["complete"]
         assert (people.persons_rows(), people.others()) == (0, before)

@@ -13,7 +13,7 @@ from tests.erasure.erase_world import PERSON, People, open_people
 from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase
-from tiering.erasure.plan import ErasureRefused, Person
+from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Tier
@@ -21,7 +21,7 @@ from tiering.policy.spans import due
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord
 
-WHO = Person(PERSON)
+WHO = DataSubject(PERSON)
 
 
 @pytest.fixture

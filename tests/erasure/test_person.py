@@ -12,16 +12,16 @@ from tests.erasure.erase_world import NEIGHBOUR, PERSON, People, fill, open_peop
 from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase, plan_erasure, verify
-from tiering.erasure.plan import ErasureRefused, Person
+from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.audit import check_chain
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import Tier, Transition
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch
 
-WHO = Person(PERSON)
+WHO = DataSubject(PERSON)
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def test_one_of_many_is_erased_from_every_tier(people: People) -> None:
     assert certificate["complete"]
     assert plan_erasure(people.stores, WHO).found == ()
     assert verify(people.stores, WHO).hits == ()
-    assert verify(people.stores, Person(NEIGHBOUR)).hits != ()
+    assert verify(people.stores, DataSubject(NEIGHBOUR)).hits != ()
     assert [f for f in fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
     assert PERSON not in str(certificate)
     people.run()
@@ -70,7 +70,7 @@ def test_erasure_with_separate_hot_and_warm_databases(fresh_two_database_setting
 def test_unknown_person_gets_an_empty_certificate(people: People) -> None:
     people.insert(days_ago(40))
     people.run()
-    certificate = erase(people.stores, Person("user-none"), "request 18", "test", NOW)
+    certificate = erase(people.stores, DataSubject("user-none"), "request 18", "test", NOW)
     assert (certificate["places"], certificate["complete"]) == ([], True)
     assert check_chain(people.stores) == []
 
@@ -121,7 +121,9 @@ def test_unfinished_moves_are_redone_without_the_person(people: People) -> None:
     people.insert(days_ago(900))
     ids = people.world(people.activity).begin(Transition.HOT_TO_WARM, Transition.MERGE)
     for move_id in ids:
-        lifecycle.run_moves(people.stores, [move_id], NOW, "half", [Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY])
+        lifecycle.run_moves(
+            people.stores, [move_id], NOW, "half", [MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY]
+        )
     before = people.others()
     certificate = erase(people.stores, WHO, "request 21", "test", NOW)
     assert certificate["complete"], certificate["proof"]
@@ -138,7 +140,7 @@ def test_erasure_waits_for_a_running_move(people: People) -> None:
     people.insert(days_ago(0))
     people.insert(days_ago(40))
     (move_id,) = people.world(people.activity).begin(Transition.HOT_TO_WARM)
-    lifecycle.run_moves(people.stores, [move_id], NOW, "other", [Step.SEAL])
+    lifecycle.run_moves(people.stores, [move_id], NOW, "other", [MoveStep.SEAL])
     with people.stores.ledger.lease(move_id, "other"), pytest.raises(errors.LeaseHeld, match="other"):
         erase(people.stores, WHO, "request 22", "test", NOW, wait_seconds=0.5)
     assert erase(people.stores, WHO, "request 22", "test", NOW)["complete"]
@@ -171,7 +173,7 @@ def test_short_name_does_not_match_longer_names(people: People) -> None:
                     (who, days_ago(days)),
                 )
     people.run()
-    certificate = erase(people.stores, Person("12"), "request 24", "test", NOW)
+    certificate = erase(people.stores, DataSubject("12"), "request 24", "test", NOW)
     assert certificate["complete"], certificate["proof"]
     left = {row[0] for row in people.world(people.activity).rows()}
     assert {"123", "412"} < left

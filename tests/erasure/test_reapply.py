@@ -27,7 +27,7 @@ from tests.together.people import (
 from tiering.access.plan.sessions import user_key
 from tiering.context import load_policies
 from tiering.erasure import api
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.lifecycle import marks
 from tiering.settings import load_settings
 from tiering.stores.opening import open_stores
@@ -97,7 +97,7 @@ def test_later_rows_stay_in_warm_compressed_and_cold_units(fresh_settings):
         people.insert(erase_world.NOW, users=2)
         for days, expected in ((800, 2), (300, 4), (40, 6)):
             day, who = erase_world.days_ago(days), f"returning-{days}"
-            api.erase(stores, Person(who), "request", "test", day + timedelta(minutes=30))
+            api.erase(stores, DataSubject(who), "request", "test", day + timedelta(minutes=30))
             with stores.hot.transaction("insert", "rows") as connection:
                 for minutes in (10, 30, 31, 50):
                     insert = "INSERT INTO hot.user_activity VALUES (%s, 'a', %s, 'view', NULL, NULL, NULL, NULL)"

@@ -9,7 +9,7 @@ from tests.together.installation import NOW, Installation, days_ago
 from tests.together.people import OTHER, PERSON, add_activity, erase
 from tiering.context import opened
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.steps import run_step
 
 DAY = days_ago(40)
@@ -84,7 +84,7 @@ def test_the_report_for_an_artifact_has_no_personal_rows(site):
     reports = []
     with site.entered(), opened() as stores:
         plan = lifecycle.plan_dataset(stores, lifecycle.dataset_named(stores, "user_activity"), NOW, None)
-        run_step(stores, Step.CHECK, lifecycle.begin_moves(stores, plan), NOW, "test", reports.append)
+        run_step(stores, MoveStep.CHECK, lifecycle.begin_moves(stores, plan), NOW, "test", reports.append)
     assert [report.passed for report in reports] == [False]
     assert PERSON not in repr(reports)
 

@@ -33,7 +33,7 @@ from tiering.embedded import Stack
 from tiering.ingest.platform import api
 from tiering.ingest.platform.api import follow_once, go_back, switch
 from tiering.ingest.platform.stores import ledger as migration
-from tiering.ingest.platform.stores.mongo import HOME, Platform
+from tiering.ingest.platform.stores.mongo import HOME, PlatformServer
 from tiering.kernels import compile_all
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
@@ -52,7 +52,7 @@ TOLD_EVERY = 25
 def work(settings: Settings, other: str, deed: str, is_open: Any, steps: int = 0) -> None:
     """Run one step in its own process."""
     with open_stores(settings, parse_policies(POLICIES.read_text(), str(POLICIES))) as stores:
-        platform = Platform(settings.hot_mongo_url, [other])
+        platform = PlatformServer(settings.hot_mongo_url, [other])
         is_open.set()
         if deed == SWITCH:
             switch(stores, platform, BEGIN, quiet)

@@ -32,9 +32,9 @@ from tests.faults.rows import OUT, merge
 from tests.interrupts import run_interruptible
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.processes import Process, find_descendants, is_running, read_start
+from tiering.embedded.processes import ProcessIdentity, find_descendants, is_running, read_start
 from tiering.policy.parser import parse_policies
-from tiering.prefect_api import Server
+from tiering.prefect_api import PrefectServer
 from tiering.stores.opening import Stores, open_stores
 
 WORKER, RESIDENT, COMMAND, KEEPER, RUN = "worker", "resident process", "command", "keeper", "run"
@@ -127,7 +127,7 @@ class Killing(ABC):
             time.sleep(self.random.uniform(0, PAUSE_SECONDS_MAX))
             victim = self.choose()
             if (pid := self.find(victim)) is not None and (started := read_start(pid)) is not None:
-                kill(Process(pid, started))
+                kill(ProcessIdentity(pid, started))
                 self.outcome.kills[victim] += 1
                 self.restart(victim)
                 if not self.outcome.kills.total() % TOLD_EVERY:
@@ -240,14 +240,14 @@ class Campaign(Killing):
 
     def reconcile(self) -> None:
         """Mark a dead worker's runs as crashed, as `make up` does before it starts the next worker."""
-        with contextlib.closing(Server(bringup.client_environment(self.stack))) as server:
+        with contextlib.closing(PrefectServer(bringup.client_environment(self.stack))) as server:
             reconcile(server, "local")
 
     def say(self, who: str, news: str) -> None:
         """Stay silent, because restarts are frequent."""
 
 
-def kill(process: Process) -> None:
+def kill(process: ProcessIdentity) -> None:
     """Kill a process and wait for it to exit; until then it appears to be alive."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(process.pid, signal.SIGKILL)

@@ -23,8 +23,8 @@ from pydantic import SecretStr
 from tests.faults.rows import OUT, merge
 from tests.interrupts import run_interruptible
 from tiering.embedded import Stack
-from tiering.regions.mirror import OWN, Mirror, Pair
-from tiering.stores.objects.inventory import Kind
+from tiering.regions.mirror import OWN, BucketMirror, BucketPair
+from tiering.stores.objects.inventory import DifferenceKind
 from tiering.stores.objects.s3 import S3Objects
 
 SECONDS_MAX = 3.0
@@ -32,8 +32,8 @@ WRITTEN_A_KILL, DELETED_A_KILL = 40, 8
 WINDOW = timedelta(seconds=1)
 
 
-def mirror_until_killed(pair: Pair) -> None:
-    Mirror(pair, WINDOW, None).run(threading.Event(), print)
+def mirror_until_killed(pair: BucketPair) -> None:
+    BucketMirror(pair, WINDOW, None).run(threading.Event(), print)
 
 
 def change(source: S3Objects, choice: random.Random, round_number: int) -> None:
@@ -56,7 +56,7 @@ def carry_out(kills: int, seed: int) -> dict[str, int]:
         Stack(Path(directory) / ".stack", services={"s3"}) as stack,
     ):
         source = S3Objects(stack.s3.url, "home", *map(SecretStr, stack.s3.credentials))
-        pair = Pair("lake", "us-west-2", source, replace(source, bucket="there"))
+        pair = BucketPair("lake", "us-west-2", source, replace(source, bucket="there"))
         for bucket in (pair.source, pair.target):
             bucket.ensure_bucket()
         for number in range(kills):
@@ -69,8 +69,8 @@ def carry_out(kills: int, seed: int) -> dict[str, int]:
         return _judge(pair)
 
 
-def _judge(pair: Pair) -> dict[str, int]:
-    last = Mirror(pair, WINDOW, None)
+def _judge(pair: BucketPair) -> dict[str, int]:
+    last = BucketMirror(pair, WINDOW, None)
     home = {stat.key for stat in pair.source.list()}
     before = -1
     while (left := len(_there(pair) ^ home)) and (left != before or last.done.rounds < 10):
@@ -78,11 +78,11 @@ def _judge(pair: Pair) -> dict[str, int]:
         last.catch_up()
         threading.Event().wait(WINDOW.total_seconds())
     kinds = [found.kind for found in last.compare(datetime.now(UTC) + timedelta(days=1), read=True) if found]
-    counts = {"lost": kinds.count(Kind.MISSING), "doubled": len(_there(pair) - home)}
-    return counts | {"changed": kinds.count(Kind.DIFFERS), "objects": len(home)}
+    counts = {"lost": kinds.count(DifferenceKind.MISSING), "doubled": len(_there(pair) - home)}
+    return counts | {"changed": kinds.count(DifferenceKind.DIFFERS), "objects": len(home)}
 
 
-def _there(pair: Pair) -> set[str]:
+def _there(pair: BucketPair) -> set[str]:
     return {stat.key for stat in pair.target.list() if not stat.key.startswith(OWN)}
 
 

@@ -28,7 +28,7 @@ from tests.faults.coverage import RareCalls
 from tests.faults.recovery.mongo_wire import mongo_through_wire
 from tests.faults.wire import through_wire, wire_s3
 from tiering import errors
-from tiering.embedded.progress import POLL_SECONDS, Progress
+from tiering.embedded.progress import POLL_SECONDS, WaitProgress
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, unusual_expiry
 from tiering.lifecycle.sweep import sweep
@@ -255,7 +255,7 @@ def await_ready(child: Child) -> None:
 
 def wait(child: Child, kill_after: float | None = None) -> Outcome:
     """Wait for a mover to exit. Kill it `kill_after` seconds after it became ready, if given."""
-    progress = Progress(lambda: [child.pid], idle_seconds_max=IDLE_SECONDS_MAX)
+    progress = WaitProgress(lambda: [child.pid], idle_seconds_max=IDLE_SECONDS_MAX)
     kill_at: float | None = None
     while True:
         pause = POLL_SECONDS if kill_at is None else max(0.0, min(POLL_SECONDS, kill_at - time.monotonic()))

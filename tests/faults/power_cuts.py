@@ -32,11 +32,11 @@ from tests.wait import IDLE_SECONDS_MAX, run_program
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.vault.opening import vault_of
 from tiering.embedded import Stack
-from tiering.embedded.processes import Process, find_descendants, inherited_environment, is_running, send_signal
-from tiering.embedded.progress import Progress
+from tiering.embedded.processes import ProcessIdentity, find_descendants, inherited_environment, is_running, send_signal
+from tiering.embedded.progress import WaitProgress
 from tiering.launch import command_of
 from tiering.model.backup import StoreName
-from tiering.prefect_api import UNFINISHED, Entry, Server
+from tiering.prefect_api import UNFINISHED, Entry, PrefectServer
 from tiering.settings import RecoverySettings
 
 POLICY = """\
@@ -92,7 +92,7 @@ class CrashSite(Installation):
         (directory / "deployments" / "readings.sql").write_text(TABLE)
         (directory / ".env").write_text(f"TIERING_SCRATCH_DIR={self.scratch}\n")
         run_program([sys.executable, "-c", CHOOSE_PORTS, self.stack.directory]).check_returncode()
-        self.api = Server(bringup.client_environment(self.stack))
+        self.api = PrefectServer(bringup.client_environment(self.stack))
 
     def run(self, *words: str, code: int = 0) -> CompletedProcess[str]:
         """Run a command in a process of its own, which must exit with this code."""
@@ -107,7 +107,7 @@ class CrashSite(Installation):
             processes = [*self.stack.state.processes().values(), self.stack.state.supervisor()]
             return [process.pid for process in processes if process]
 
-        cause = Progress(pids, idle_seconds_max=IDLE_SECONDS_MAX).wait(test)
+        cause = WaitProgress(pids, idle_seconds_max=IDLE_SECONDS_MAX).wait(test)
         assert not cause, f"{cause} while waiting for {what}"
 
     def install(self) -> None:
@@ -167,7 +167,7 @@ class CrashSite(Installation):
     def cut_power(self) -> None:
         """Kill the stack's recorded processes and their descendants. All are frozen first, so that none reacts."""
         roots = [process for process in self.stack.state.processes().values() if is_running(process)]
-        frozen: set[Process] = set()
+        frozen: set[ProcessIdentity] = set()
         while found := {*roots, *(child for root in roots for child in find_descendants(root.pid))} - frozen:
             for process in found:
                 send_signal(process, signal.SIGSTOP)

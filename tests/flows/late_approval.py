@@ -13,7 +13,7 @@ from prefect.client.schemas.objects import State
 
 from tests.flows.world import PROJECT, phrase_of, read_form, submit_form
 from tests.wait import wait_until
-from tiering.embedded.processes import Command, inherited_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop
 
 QUEUE = "approvals"
 LIMIT_OF_0_3 = {"concurrency_limit": 1, "concurrency_options": {"collision_strategy": "ENQUEUE"}}
@@ -47,7 +47,7 @@ def approve_late(variables: dict[str, str], directory: Path, name: str, paramete
         run = start()
         command = [sys.executable, "-m", "prefect", "worker", "start", "--pool", "local", "--work-queue", QUEUE]
         environment["PREFECT_WORKER_QUERY_SECONDS"] = "1"
-        worker = spawn(Command("prefect-worker", command, directory / "worker.log", environment, PROJECT))
+        worker = spawn(ServerCommand("prefect-worker", command, directory / "worker.log", environment, PROJECT))
         try:
             form = read_form(run)
             client.request("PATCH", f"/deployments/{deployment}", json=LIMIT_OF_0_3)

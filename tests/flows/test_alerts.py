@@ -16,7 +16,7 @@ import yaml
 from prefect import flow, tags
 from prefect.states import Failed
 
-from deployments.changes import CREATED, Change
+from deployments.changes import CREATED, ServerChange
 from deployments.first_backups import FirstBackups, schedule_first_backups
 from flows.backup import backup
 from flows.lifecycle import hot_to_warm
@@ -35,12 +35,12 @@ from tiering.model import Unit
 from tiering.model.backup import BackupKind, BackupState, StoreName
 from tiering.model.watched import Series
 from tiering.monitor.api import Monitor
-from tiering.monitor.pages.site import Site
+from tiering.monitor.pages.site import MonitorSite
 from tiering.monitor.plan.alerts import BY_NAME
 from tiering.monitor.runs import PAGE_RUNS, RunCollector
 from tiering.monitor.stores.silences import silence
-from tiering.prefect_api import FIRST_BACKUP_TAG, TAG, URL, Entry, Server
-from tiering.stores.mongo.server.entries import Position
+from tiering.prefect_api import FIRST_BACKUP_TAG, TAG, URL, Entry, PrefectServer
+from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.postgres.connection import execute
 
 pytestmark = pytest.mark.slow
@@ -53,7 +53,7 @@ YEARLY = [{"schedule": {"cron": "0 0 29 2 *"}}]
 class PrefectProject:
     """Creates deployments and their runs on the server, and deletes them at the end."""
 
-    def __init__(self, server: Server, until_end: ExitStack) -> None:
+    def __init__(self, server: PrefectServer, until_end: ExitStack) -> None:
         self.server, self._until_end = server, until_end
 
     def deploy(self, name: str, is_ours: bool = True, **fields: object) -> Entry:
@@ -92,7 +92,7 @@ def prefect_environment(stack: Stack) -> Iterator[dict[str, str]]:
 
 @pytest.fixture
 def project(prefect_environment: dict[str, str]) -> Iterator[PrefectProject]:
-    with closing(Server(prefect_environment)) as server, ExitStack() as until_end:
+    with closing(PrefectServer(prefect_environment)) as server, ExitStack() as until_end:
         yield PrefectProject(server, until_end)
 
 
@@ -147,7 +147,7 @@ class WatchedMonitor:
         assert line.startswith(f"{alert} ({subject}):" if subject else f"{alert}:")
         assert detail in line
         assert line.endswith(BY_NAME[alert].remedy)
-        assert alert in Site(self.poller).get("/")[1].decode()
+        assert alert in MonitorSite(self.poller).get("/")[1].decode()
 
 
 @contextmanager
@@ -200,7 +200,7 @@ def test_each_kind_of_failure_sends_one_message_and_a_healthy_hour_none(
 
         catalogue = backups.opened()[1]
         taken = catalogue.entry(back_up(StoreName.MONGODB)).backup
-        begins, ends = (str(Position(int(time.time()) + seconds, 1)) for seconds in (1000, 2000))
+        begins, ends = (str(OplogPosition(int(time.time()) + seconds, 1)) for seconds in (1000, 2000))
         catalogue.put_log(StoreName.MONGODB, "main", taken.incarnation, 0, begins, ends, b"the oplog after a gap")
         archived = DAILY | {"log": "continuous", "retention": {"full": "7d", "log": "7d"}}
         write_policy(policy, configuration=DAILY, mongodb=archived)
@@ -310,7 +310,10 @@ def test_first_backups_are_taken_and_verified_one_at_a_time_and_once(project: Pr
 
 def test_deploy_schedules_the_first_backup_of_new_deployments_only(project: PrefectProject) -> None:
     new, old = (project.deploy(f"backup/{name}-full", schedules=YEARLY) for name in ("redis", "lake"))
-    changes = [Change("deployment", "backup/redis-full", CREATED), Change("deployment", "backup/lake-full", "changed")]
+    changes = [
+        ServerChange("deployment", "backup/redis-full", CREATED),
+        ServerChange("deployment", "backup/lake-full", "changed"),
+    ]
     schedule_first_backups(project.server, changes)
     [first] = project.first_backup_runs(new, old)
     assert (first["deployment_id"], first["state_type"]) == (new["id"], "SCHEDULED")

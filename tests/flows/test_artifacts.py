@@ -26,15 +26,15 @@ from tests.text.difficult import TEXTS, acting, covers, demand_harmless, rendere
 from tests.text.test_outputs import drill_report
 from tests.wait import run_program, wait_until
 from tiering.backup.api import LogGap
-from tiering.lifecycle.checkpoints import CheckpointReport, Failure
-from tiering.lifecycle.deep_archive import Change
+from tiering.lifecycle.checkpoints import CheckpointReport, RuleFailure
+from tiering.lifecycle.deep_archive import RestoreChange
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered
 from tiering.model.text import one_line
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import evaluate
 from tiering.monitor.plan.notices import Notification
-from tiering.recovery.recover import RecoveryPlan, Step
+from tiering.recovery.recover import RecoveryPlan, RecoveryStep
 from tiering.settings import Settings
 from tiering.stores.ledger.objects import ObjectRecord
 from tiering.stores.ports import RestoreState
@@ -88,7 +88,7 @@ def test_artifacts_link_to_data_docs(world: World, monkeypatch: pytest.MonkeyPat
 
 
 def recovery_plan(text: str) -> RecoveryPlan:
-    return RecoveryPlan(NOON, (Step(StoreName.MONGODB, "main", text, text, "b1"),))
+    return RecoveryPlan(NOON, (RecoveryStep(StoreName.MONGODB, "main", text, text, "b1"),))
 
 
 @pytest.mark.usefixtures("world")
@@ -107,7 +107,7 @@ def test_artifacts_are_escaped() -> None:
     for text in SHORT:
         artifacts.start_progress("progress", text)
         demand_harmless(described("progress"), text)
-        failure = Failure(text, text, text, (text,))
+        failure = RuleFailure(text, text, text, (text,))
         report.show_quarantine(CheckpointReport("bars/2024-05-21/g1", "SEALED", 1, (failure,), (), 1.0))
         demand_harmless(artifact("quarantine-bars-2024-05-21-g1"), text)
         made = drill_report(text)
@@ -154,7 +154,7 @@ def test_events_carry_text_unchanged() -> None:
     record = ObjectRecord(
         "files", "charts/a", "charts", NOON, "e", 1, NOON, "GLACIER", RestoreState.AVAILABLE, until=NOON
     )
-    restores.report_changes([Change(replace(record, key=text), RestoreState.REQUESTED) for text in SHORT])
+    restores.report_changes([RestoreChange(replace(record, key=text), RestoreState.REQUESTED) for text in SHORT])
     for name in (backup.FAILED_EVENT, backup.GAP_EVENT):
         assert {told["payload"]["problem"] for told in events(name, len(SHORT))} == set(SHORT)
     for text, row in zip(SHORT, artifact("log-gaps"), strict=True):

@@ -33,8 +33,8 @@ from tests.lifecycle.world import NOW, World, days_ago
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import (
-    Command,
-    Process,
+    ProcessIdentity,
+    ServerCommand,
     find_descendants,
     inherited_environment,
     is_running,
@@ -68,9 +68,9 @@ class Processes:
         return (self.directory / "worker.log").read_text()
 
     @contextmanager
-    def start(self, name: str, *module: str, project: Path = PROJECT) -> Iterator[Process]:
+    def start(self, name: str, *module: str, project: Path = PROJECT) -> Iterator[ProcessIdentity]:
         process = spawn(
-            Command(name, launched(project, *module), self.directory / f"{name}.log", self.variables, project)
+            ServerCommand(name, launched(project, *module), self.directory / f"{name}.log", self.variables, project)
         )
         try:
             yield process
@@ -117,7 +117,7 @@ def blocked(world: World) -> Iterator[None]:
         yield
 
 
-def forks_of(process: Process) -> list[Process]:
+def forks_of(process: ProcessIdentity) -> list[ProcessIdentity]:
     return [found for found in find_descendants(process.pid) if is_running(found)]
 
 
@@ -141,7 +141,7 @@ def starts_without_fork_server(processes: Processes) -> None:
     assert processes.log.count(SLOW_START.split(",")[0]) == 1
 
 
-def ends_when_cancelled(processes: Processes, fork_server: Process) -> None:
+def ends_when_cancelled(processes: Processes, fork_server: ProcessIdentity) -> None:
     run = processes.submit()
     processes.wait(run, StateType.RUNNING)
     assert len(forks_of(fork_server)) == 2, "a keeper and its run"
@@ -150,7 +150,7 @@ def ends_when_cancelled(processes: Processes, fork_server: Process) -> None:
     wait_until(lambda: not forks_of(fork_server), "the end of the cancelled run's process")
 
 
-def leaves_nothing(processes: Processes, fork_server: Process, worker: Process, victim: str) -> None:
+def leaves_nothing(processes: Processes, fork_server: ProcessIdentity, worker: ProcessIdentity, victim: str) -> None:
     """Whichever process is killed, none of the run's processes survives, and a live worker marks it as Crashed."""
     run = processes.submit()
     processes.wait(run, StateType.RUNNING)
@@ -184,7 +184,7 @@ def test_container_keeps_a_place_for_backups(world: World, processes: Processes)
     client = processes.client
     retention = client.read_deployment_by_name("backup-retention/all").id
 
-    def second_worker() -> Process | None:
+    def second_worker() -> ProcessIdentity | None:
         children = psutil.Process(program.pid).children()
         pids = [child.pid for child in children if child.status() != "zombie" and "--work-queue" in child.cmdline()]
         return next((process for process in find_descendants(program.pid) if process.pid in pids), None)
@@ -208,7 +208,7 @@ def answers(home: str) -> bool:
         return connect(connection, home)
 
 
-def fork_server_of(program: Process) -> int:
+def fork_server_of(program: ProcessIdentity) -> int:
     """Return the fork server's pid, or 0. Its forks come later in the process tree, but may have lower pids."""
     commands = {one.pid: psutil.Process(one.pid).cmdline() for one in forks_of(program)}
     return next((pid for pid, words in commands.items() if "deployments.resident" in words), 0)
@@ -243,7 +243,7 @@ def test_without_the_fork_server_the_services_still_run(world: World, fresh_sett
     variables = inherited_environment() | environment(fresh_settings) | {"TIERING_FORK_SERVER": "false"}
     arguments = launched(PROJECT, "deployments.resident", "heartbeat", "--home", str(tmp_path))
     log = tmp_path / "resident.log"
-    fork_server = spawn(Command("resident", arguments, log, variables, tmp_path))
+    fork_server = spawn(ServerCommand("resident", arguments, log, variables, tmp_path))
     try:
         (first,) = wait_until(lambda: forks_of(fork_server), "the process of the services")
         os.kill(first.pid, signal.SIGKILL)
@@ -281,7 +281,7 @@ def run_dry(processes: Processes, project: Path) -> int:
     """Run a dry run as the worker would start it; return the exit code of the pool's command."""
     run = processes.submit(dry_run=True)
     variables = processes.variables | {"PREFECT__FLOW_RUN_ID": str(run)}
-    command = Command(
+    command = ServerCommand(
         "run", launched(project, "deployments.engine"), processes.directory / "run.log", variables, project
     )
     process = spawn(command)

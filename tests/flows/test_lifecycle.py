@@ -20,7 +20,7 @@ from flows.sweep import sweep
 from tasks.public import flow_result
 from tests.flows.world import artifact, ask, environment, refuse_unit, run, states
 from tests.lifecycle.world import NOW, World, days_ago
-from tiering.ingest.seed.api import Scale, seed
+from tiering.ingest.seed.api import SeedScale, seed
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, marks
 from tiering.model import Tier, Unit
@@ -83,7 +83,7 @@ def test_document_table_and_file_classes_use_the_same_flows(world: World) -> Non
     for name in ("news_data", "user_data", "analysis_results"):
         for dataset in world.stores.policies.of_class(name):
             install.install_dataset(world.stores, dataset)
-        seed(world.stores, NOW, Scale(symbols=2, days=1, seed=3), data_class=name)
+        seed(world.stores, NOW, SeedScale(symbols=2, days=1, seed=3), data_class=name)
     for name in ("news_data", "user_data"):
         assert run(hot_to_warm, data_class=name).message == "3 units done"
         assert run(warm_to_cold, data_class=name).message == "1 unit done"

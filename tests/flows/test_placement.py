@@ -14,7 +14,7 @@ from flows.placement import placement
 from tests.flows.world import artifact, ask, run
 from tests.lifecycle.world import NOW, World, days_ago
 from tiering.stores.postgres.connection import execute
-from tiering.stores.redis.heat import HeatCounters, Touch
+from tiering.stores.redis.heat import HeatCounters, HeatTouch
 
 BARS = "market_bars"
 READ = days_ago(8)
@@ -27,8 +27,8 @@ def heated(world: World, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) 
     with RedisCluster.from_url(redis_url.get_secret_value()) as cluster:
         cluster.flushall(target_nodes=RedisCluster.PRIMARIES)
     heat = HeatCounters(redis_url, timeout_seconds=10)
-    heat.record(Touch(BARS, NOW - timedelta(days=10), [READ]))
-    heat.record(Touch(BARS, NOW - timedelta(hours=1), [READ], ["AAPL"], weight=500))
+    heat.record(HeatTouch(BARS, NOW - timedelta(days=10), [READ]))
+    heat.record(HeatTouch(BARS, NOW - timedelta(hours=1), [READ], ["AAPL"], weight=500))
     heat.close()
     for day in (READ, days_ago(0)):
         world.insert_day(day)

@@ -23,10 +23,10 @@ from tests.flows.world import PROJECT, artifact, ask, refuse_unit, run
 from tests.lifecycle.world import NOW, World, days_ago
 from tests.wait import wait_until
 from tiering import context
-from tiering.embedded.processes import Command, is_running, spawn, stop
+from tiering.embedded.processes import ServerCommand, is_running, spawn, stop
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.plan.steps import Group
+from tiering.lifecycle.plan.steps import MoveGroup
 from tiering.model import Transition, Unit
 from tiering.stores.postgres.connection import execute
 
@@ -76,7 +76,7 @@ def chain(**states: str) -> list[str]:
 
 @flow(name="one-group", task_runner=ThreadsOrDask())
 def one_group(units: dict[int, Unit]) -> tuple[dict[str, str], dict[str, str]]:
-    group = submit_move(Group(units, NOW, "the group's run")).result()
+    group = submit_move(MoveGroup(units, NOW, "the group's run")).result()
     return group.failed, group.leased
 
 
@@ -221,7 +221,7 @@ def test_a_signal_ends_the_run_after_its_current_step(
     for days in (30, 0):
         world.insert_day(days_ago(days))
     at_state(world, "COPIED", "true", "PERFORM pg_advisory_xact_lock(38)")
-    command = Command(
+    command = ServerCommand(
         "run",
         [sys.executable, "-c", INTERRUPTIBLE_RUN],
         tmp_path / "run.log",

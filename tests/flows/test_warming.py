@@ -12,7 +12,7 @@ from tests.flows.world import artifact, run
 from tests.lifecycle.world import NOW, World, days_ago
 from tiering.access import PRICE
 from tiering.stores.redis import reads
-from tiering.stores.redis.heat import HeatCounters, Touch
+from tiering.stores.redis.heat import HeatCounters, HeatTouch
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +24,7 @@ def desk(world: World, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) ->
     with RedisCluster.from_url(redis_url.get_secret_value()) as cluster:
         cluster.flushall(target_nodes=RedisCluster.PRIMARIES)
     heat = HeatCounters(redis_url, timeout_seconds=10)
-    heat.record(Touch("market_bars", NOW, symbols=["S1"], weight=500))
+    heat.record(HeatTouch("market_bars", NOW, symbols=["S1"], weight=500))
     heat.close()
     world.insert_day(days_ago(1))
     return world

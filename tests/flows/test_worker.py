@@ -28,7 +28,7 @@ from tests.flows.world import PROJECT, environment, refuse_unit, states
 from tests.lifecycle.world import NOW, World, days_ago
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.processes import Command, inherited_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
@@ -71,7 +71,7 @@ def watch(
     variables = applied | environment(fresh_settings)
     log = stack.directory / "logs" / "prefect-worker.log"
     command = [sys.executable, "-m", "prefect", "worker", "start", "--pool", "local", "--type", "process"]
-    process = spawn(Command("prefect-worker", command, log, variables, PROJECT))
+    process = spawn(ServerCommand("prefect-worker", command, log, variables, PROJECT))
 
     def run(deployment: str, **parameters: Any) -> subprocess.CompletedProcess[str]:
         given = [word for item in parameters.items() for word in ("--param", "{}={}".format(*item))]

@@ -29,7 +29,7 @@ from tiering.backup.stores.postgres.wal import read_segment_file
 from tiering.backup.vault import encrypted as vaults
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.recovery.baseline import PREFIX, newest
-from tiering.recovery.evidence import Signer, verify
+from tiering.recovery.evidence import EvidenceSigner, verify
 from tiering.stores.bson.batches import ids
 from tiering.stores.mongo.server.entries import merged, parse, touched
 from tiering.stores.redis.snapshot import _sizes
@@ -240,7 +240,7 @@ def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
     place = f"{RECORDS}lake/main/20261218T000000Z-full-0a1b2c/{UPLOADED}"
     names, line = b'["list.00000"]', b'\n["lake", "key", "1", "e", 5, "2026-12-18", true, false, "", "", [[0, 0, 5]]]'
     lines = names + line
-    signer = Signer.of(bytes(32))
+    signer = EvidenceSigner.of(bytes(32))
     receipt = json.dumps(signer.sign({"ok": True})).encode()
     expected = json.dumps({"site": {"lake_bucket": "a"}, "shapes": {}, "taken_at": NOW.isoformat()}).encode()
     at = f"{PREFIX}20261218T000000000000Z.json"

@@ -21,7 +21,7 @@ import pyarrow.parquet as pq
 from tests.forged.forgery import NOW, Forge, Kind, cut, forged_json, large
 from tiering.access import codec
 from tiering.access.preload.model import parse_trained, unpack_arrays
-from tiering.access.preload.plan.habits import Habits
+from tiering.access.preload.plan.habits import ReadHabits
 from tiering.access.preload.reads import _table, parse_log
 from tiering.access.stores.journal.segments import FORMAT, pack_record, read_segment
 from tiering.errors import CorruptCopy
@@ -110,7 +110,7 @@ def read_lake(data: bytes) -> object:
 def log_of_reads(size: int = 0) -> bytes:
     """Write an object of the log of reads; with a key of that size a bomb."""
     keys = ("tech:X:rsi", "k" * size)
-    minutes = [reads.Minute("1-0", 1_700_000_000 + at, keys, (0, 1), (1, at)) for at in range(1 if size else 70)]
+    minutes = [reads.MinuteOfReads("1-0", 1_700_000_000 + at, keys, (0, 1), (1, at)) for at in range(1 if size else 70)]
     file = io.BytesIO()
     pq.write_table(_table(minutes), file, compression="zstd")
     return file.getvalue()
@@ -139,7 +139,7 @@ def forged_msgpack(real: bytes, pack: Callable[[bytes], bytes] = bytes) -> tuple
 def arrays(changes: dict[str, Any], compressed: bool = False) -> bytes:
     """Write the arrays of habits, some of them changed."""
     file = io.BytesIO()
-    (np.savez_compressed if compressed else np.savez)(file, **(Habits(np.arange(50) // 2, 5).arrays() | changes))
+    (np.savez_compressed if compressed else np.savez)(file, **(ReadHabits(np.arange(50) // 2, 5).arrays() | changes))
     return gzip.compress(file.getvalue(), 1)
 
 
@@ -240,7 +240,7 @@ def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
 
     def habits(data: bytes) -> object:
         try:
-            return Habits.restored(unpack_arrays(data, "habits"))
+            return ReadHabits.restored(unpack_arrays(data, "habits"))
         except (ValueError, KeyError) as exc:  # as `predict` does
             raise CorruptCopy("load", "habits", str(exc)) from exc
 

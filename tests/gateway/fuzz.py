@@ -12,15 +12,15 @@ import bson
 from bson import Code, DBRef, Decimal128, Int64, MinKey, ObjectId, Regex
 
 from tiering.gateway.plan import wire
-from tiering.gateway.plan.commands import Catalog, reach_of
+from tiering.gateway.plan.commands import StubCatalog, reach_of
 from tiering.gateway.plan.filters import stub_query
 from tiering.gateway.plan.pages import page_of
-from tiering.gateway.plan.stubs import Summary
+from tiering.gateway.plan.stubs import StubSummary
 from tiering.gateway.stores import codec
 
-SUMMARY = Summary("t", ["k"], {"text": ["2020", "2022"]}, {"integer": [0, 9]})
+SUMMARY = StubSummary("t", ["k"], {"text": ["2020", "2022"]}, {"integer": [0, 9]})
 INDEXES = [{"name": "_id_", "key": {"_id": 1}}, {"name": "u", "key": {"k": 1, "t": 1}, "unique": True}]
-CATALOG = Catalog({"d.c": SUMMARY}, {"d.c": INDEXES}, {"d.v": {"viewOn": "c"}})
+CATALOG = StubCatalog({"d.c": SUMMARY}, {"d.c": INDEXES}, {"d.v": {"viewOn": "c"}})
 QUERY = {"$or": [{"k": {"$in": ["a", 1]}}, {"_id": 3}], "t": {"$gte": "2021"}}
 COMMANDS: list[dict[str, Any]] = [
     {"find": "c", "filter": QUERY, "sort": {"t": -1}, "limit": 1, "projection": {"_id": 0}, "singleBatch": True},
@@ -46,7 +46,7 @@ def damaged(chance: random.Random) -> bytes:
         if isinstance(command.get(name), list) and chance.random() < 0.7:
             sequences[name] = b"".join(bson.encode(one) for one in command.pop(name) if isinstance(one, dict))
     opcode, preamble = (wire.OP_QUERY, b"admin.$cmd\0" + bytes(8)) if chance.random() < 0.1 else (wire.OP_MSG, b"")
-    data = bytearray(wire.build(wire.Message(1, 0, opcode, 0, preamble, bson.encode(command), sequences)))
+    data = bytearray(wire.build(wire.WireMessage(1, 0, opcode, 0, preamble, bson.encode(command), sequences)))
     for _ in range(chance.choice([0, 1, 1, 2, 5])):
         at, size = chance.randrange(len(data)), chance.choice([1, 1, 4])
         data[at : at + size] = chance.choice([chance.randbytes(size), bytes(size), b"\xff" * size, b""])

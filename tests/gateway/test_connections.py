@@ -21,7 +21,7 @@ from tests.gateway.world import APP, BARS, STATE, World
 from tests.wait import run_program, wait_until
 from tiering.gateway.plan import wire
 from tiering.gateway.status import read_status
-from tiering.gateway.stores.server import Server
+from tiering.gateway.stores.server import UpstreamServer
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
@@ -51,7 +51,7 @@ def test_only_a_client_with_access_causes_a_recall(world: World) -> None:
 
 def test_an_unreadable_message_closes_only_its_connection(world: World) -> None:
     ping = wire.op_msg(bson.encode({"ping": 1, "$db": "admin"}))
-    legacy = wire.Message(0, 0, wire.OP_QUERY, 0, b"a.$cmd\0" + bytes(8), bson.encode({"count": BARS}), {})
+    legacy = wire.WireMessage(0, 0, wire.OP_QUERY, 0, b"a.$cmd\0" + bytes(8), bson.encode({"count": BARS}), {})
     for data, cause in [
         (struct.pack("<i", wire.MESSAGE_BYTES_MAX + 1) + ping[4:], "48,000,001 bytes"),
         (struct.pack("<i", -1) + ping[4:], "-1 bytes"),
@@ -87,7 +87,7 @@ def test_tls_on_both_sides(fresh_settings: Settings, tmp_path: Path) -> None:
 
 def test_the_status_names_direct_clients(world: World) -> None:
     world.through.command("ping")
-    with closing(Server(world.settings.platform_url, "tiering status")) as server:
+    with closing(UpstreamServer(world.settings.platform_url, "tiering status")) as server:
         with MongoClient(world.settings.platform_url.get_secret_value()) as direct:
             direct.admin.command("ping")
             assert wait_until(lambda: read_status(server).direct_clients) == ["127.0.0.1"]

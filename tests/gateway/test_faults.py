@@ -20,10 +20,10 @@ from tests.stores.faulty_proxy import Fault, FaultyProxy
 from tests.wait import wait_until
 from tiering import errors
 from tiering.erasure.api import erase
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.gateway.api import windows_of
 from tiering.gateway.proposals import propose
-from tiering.gateway.stores.server import Server
+from tiering.gateway.stores.server import UpstreamServer
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.model import Span, StorageClass, Transition
@@ -37,7 +37,7 @@ DELETE = "hangDuringBatchRemove"
 
 def test_writes_between_verification_and_trim_are_kept(world: World) -> None:
     (originals := Originals(world.stores)).install()
-    with closing(Server(world.settings.platform_url, "tiering trim")) as server:
+    with closing(UpstreamServer(world.settings.platform_url, "tiering trim")) as server:
         (stubs,) = propose(server, originals, windows_of(world.settings)[f"{APP}.{BARS}"], NOW)
     world.same(lambda db: db[BARS].update_one({"_id": OLD["_id"]}, {"$set": {"score": 2.0}}).modified_count)  # was 2
     world.same(lambda db: db[BARS].delete_one({"_id": document_of(BARS, 2, 2)["_id"]}).deleted_count)
@@ -205,7 +205,7 @@ def test_an_erased_person_does_not_come_back(empty: World) -> None:
     fill(empty.direct, 2, (POSTS,))
     empty.start()
     trimmed = empty.trim(POSTS)[0].trimmed
-    assert erase(empty.stores, Person("user-0001"), "request 1", "test", NOW)["complete"]
+    assert erase(empty.stores, DataSubject("user-0001"), "request 1", "test", NOW)["complete"]
     assert empty.through[POSTS].count_documents({"author.user_id": "user-0001"}) == 30 - trimmed // 2 < 30
     assert empty.through[POSTS].count_documents({"author.user_id": "user-0000"}) == 30
 

@@ -16,9 +16,9 @@ from pymongo.errors import OperationFailure
 from tests.gateway.fuzz import ODD
 from tests.seeds import choose_seed
 from tiering.gateway.plan.filters import of_filter, stub_query
-from tiering.gateway.plan.stubs import Summary
+from tiering.gateway.plan.stubs import StubSummary
 from tiering.gateway.proposals import stub_of
-from tiering.originals.plan import Layout, Original, locate
+from tiering.originals.plan import CollectionLayout, Original, locate
 from tiering.policy.gateway import parse_gateway
 from tiering.settings import Settings
 
@@ -44,9 +44,9 @@ def test_no_matching_document_is_ruled_out(fresh_settings: Settings, count: int)
     chance, ruled_out = random.Random(choose_seed()), 0
     ids = [*range(60), "a", bson.ObjectId(b"a" * 12)]
     documents = [{"_id": key, "t": chance.choice(TIMES), "k": ODD[n % len(ODD)]} for n, key in enumerate(ids)]
-    originals = [Original(locate(Layout(), "", {}, raw), raw) for raw in map(bson.encode, documents)]
+    originals = [Original(locate(CollectionLayout(), "", {}, raw), raw) for raw in map(bson.encode, documents)]
     stubs = [stub_of(WINDOW, ["k", "k.b"], [one]) for one in originals]
-    summary = reduce(operator.or_, (Summary(**stub["summary"]) for stub in stubs))
+    summary = reduce(operator.or_, (StubSummary(**stub["summary"]) for stub in stubs))
     with MongoClient[dict[str, Any]](fresh_settings.hot_mongo_url.get_secret_value()) as client:
         database = client.get_default_database()
         database.documents.insert_many(documents)

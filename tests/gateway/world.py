@@ -120,14 +120,14 @@ class World(ExitStack):
         usual = {"username": login.username, "password": login.password, "retryReads": False, "connect": False}
         return MongoClient("127.0.0.1", self.port, **(usual | options))
 
-    def trim(self, *names: str, is_aging: bool = True) -> list[api.Trimmed]:
+    def trim(self, *names: str, is_aging: bool = True) -> list[api.TrimResult]:
         """Trim, by default as if no recalled document had been used for years."""
         if is_aging:
             self.stubs.update_many({"state": "recalled"}, {"$set": {"used_at": NOW.replace(year=2000)}})
         is_first = not self.server[STATE].gateway.find_one({"scheduled.0": {"$exists": True}})
         return api.trim(self.stores, self.settings, [f"{APP}.{name}" for name in names], NOW, quiet, starts=is_first)
 
-    def recall_all(self, **options: bool) -> list[api.Recalled]:
+    def recall_all(self, **options: bool) -> list[api.RecallResult]:
         return api.recall_all(self.stores, self.settings, [], quiet, **options)
 
     def trimmed(self) -> int:

@@ -29,7 +29,7 @@ from tiering.model.backup import lsn_number
 from tiering.policy.regions import parse_regions
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.regions.embedded import start_embedded_regions
-from tiering.stores.mongo.server.entries import Position
+from tiering.stores.mongo.server.entries import OplogPosition
 
 SERVICES = ("postgres", "mongo", "s3")
 COMMIT = "SELECT pg_logical_emit_message(true, 'history', '')"
@@ -141,7 +141,7 @@ class RegionalWorld(World):
         client = self.mongo("hot").client
         with client.start_session() as session:
             client["history"].get_collection("ticks", write_concern=concern).insert_one({}, session=session)
-            return lsn, Position(session.operation_time.time, session.operation_time.inc)
+            return lsn, OplogPosition(session.operation_time.time, session.operation_time.inc)
 
     @contextmanager
     def _archiving(self):
@@ -156,7 +156,9 @@ class RegionalWorld(World):
         def catch_up():
             lsn, position = self._commit()
             wait_until(lambda: lsn_number(wal.result()["stored"]) >= lsn_number(lsn), "the WAL is archived")
-            wait_until(lambda: Position.parse(oplog.result()["through"] or "0,0") >= position, "the oplog is archived")
+            wait_until(
+                lambda: OplogPosition.parse(oplog.result()["through"] or "0,0") >= position, "the oplog is archived"
+            )
 
         try:
             wait_until(lambda: wal.result()["timeline"], "the WAL is streamed")

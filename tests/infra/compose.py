@@ -30,8 +30,8 @@ from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.errors import read_log_tail
 from tiering.embedded.ports import choose_port, is_port_free
 from tiering.embedded.processes import (
-    Command,
-    Process,
+    ProcessIdentity,
+    ServerCommand,
     bare_environment,
     chown_to_nobody,
     find_descendants,
@@ -82,7 +82,7 @@ class Compose:
     def __init__(self, directory: Path, files: Sequence[Path] = (), env: Mapping[str, str] | None = None) -> None:
         self.directory, self.env_file = directory, directory / "compose.env"
         self._ports: dict[object, int] = {}
-        self._running: dict[str, Process] = {}
+        self._running: dict[str, ProcessIdentity] = {}
         self._docker_compose, mongosh = map(find_tool, INSTALLERS)
         self._tools = [mongosh.parent, Path(shutil.which("node") or mongosh).parent]
         directory.chmod(0o755)  # PostgreSQL may run as another user
@@ -183,7 +183,7 @@ class Compose:
             return not self.exec(name, *["sh", "-c"] * (check[0] == "CMD-SHELL"), *check[1:]).returncode
         return not self._is_job(name)
 
-    def _command(self, name: str, words: Sequence[str]) -> Command:
+    def _command(self, name: str, words: Sequence[str]) -> ServerCommand:
         service, image, paths = self.services[name], self._image(name), self._mount(name)
         given = {key: value for key, value in service.get("environment", {}).items() if value is not None}
         given = self._variables_of_image(name) | given
@@ -200,8 +200,10 @@ class Compose:
         environment["PATH"] = os.pathsep.join([*map(str, programs), os.defpath])
         arguments = [self._translate(word, paths) for word in words]
         if image == "postgres":  # `spawn` lets the user nobody reach the programs if its directory is as private
-            return Command(name, arguments, self.log(name), environment, find_postgres_bin(), unprivileged=True)
-        return Command(name, arguments, self.log(name), environment, paths["/app" if image == "tiering" else "/data"])
+            return ServerCommand(name, arguments, self.log(name), environment, find_postgres_bin(), unprivileged=True)
+        return ServerCommand(
+            name, arguments, self.log(name), environment, paths["/app" if image == "tiering" else "/data"]
+        )
 
     def _variables_of_image(self, name: str) -> dict[str, str]:
         """Return the image's ENV, and what its stand-in needs."""

@@ -10,7 +10,7 @@ import pytest
 
 from tests.lifecycle.world import NOW, World, open_world
 from tiering.ingest.seed import plan as seeds
-from tiering.ingest.seed.api import Scale, seed, seed_dataset
+from tiering.ingest.seed.api import SeedScale, seed, seed_dataset
 from tiering.ingest.seed.documents import load_documents, make_document
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, plans
@@ -19,7 +19,7 @@ from tiering.settings import Settings
 from tiering.stores.bson.encode import encode_documents
 from tiering.stores.postgres.connection import fetch
 
-SMALL = Scale(symbols=3, days=2, seed=7)
+SMALL = SeedScale(symbols=3, days=2, seed=7)
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def test_seeding_twice_adds_nothing_even_after_units_have_moved(world: World) ->
 @pytest.mark.parametrize("data_class", ["news_data", "social_data", "analysis_results", "user_data", "audit_logs"])
 def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: World, data_class: str) -> None:
     # Use the real time: an object store rejects a lock that has already expired.
-    now, small = datetime.now(UTC), Scale(symbols=3, days=1, seed=7)
+    now, small = datetime.now(UTC), SeedScale(symbols=3, days=1, seed=7)
 
     def seed_again() -> int:
         return sum(s.rows for s in seed(world.stores, now, small, data_class=data_class))
@@ -117,7 +117,7 @@ def test_rows_depend_only_on_the_seed(world: World) -> None:
     def hashed(seed_number: int) -> tuple[object, ...]:
         with world.stores.hot.transaction("empty", "bars") as connection, connection.cursor() as cursor:
             cursor.execute("TRUNCATE hot.market_bars")
-        seed_dataset(world.stores, "market_bars", NOW, Scale(symbols=2, days=1, seed=seed_number))
+        seed_dataset(world.stores, "market_bars", NOW, SeedScale(symbols=2, days=1, seed=seed_number))
         with world.stores.hot.transaction("hash", "bars") as connection:
             return fetch(connection, "SELECT count(*), md5(string_agg(b::text, '' ORDER BY b)) FROM hot.market_bars b")[
                 0
@@ -128,11 +128,11 @@ def test_rows_depend_only_on_the_seed(world: World) -> None:
 
 
 def test_rows_option_sets_the_minimum_size(world: World) -> None:
-    seeded = seed_dataset(world.stores, "market_bars", NOW, Scale(symbols=5, rows=20_000))
+    seeded = seed_dataset(world.stores, "market_bars", NOW, SeedScale(symbols=5, rows=20_000))
     assert seeded.rows >= 15_600, "the newest session is cut at now"
 
 
 @pytest.mark.slow
 def test_zero_scale_is_rejected(world: World) -> None:
     with pytest.raises(ValueError, match="at least 1"):
-        seed(world.stores, NOW, Scale(symbols=0))
+        seed(world.stores, NOW, SeedScale(symbols=0))

@@ -15,10 +15,10 @@ from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.lake_file import fetched
-from tiering.lifecycle.plan.steps import Step
-from tiering.lifecycle.sweep import Swept, sweep
+from tiering.lifecycle.plan.steps import MoveStep
+from tiering.lifecycle.sweep import SweepResult, sweep
 from tiering.lifecycle.tables import hot_to_warm as handover
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import State, Transition
 from tiering.policy.spans import add
 from tiering.settings import Settings
@@ -81,7 +81,7 @@ def is_there(world: World, item: TrashRecord) -> bool:
         return tables.exists(connection, item.location)
 
 
-def sweep_struck(world: World, call: str, strike: Callable[[], None], *, at: int = 1, after: bool) -> list[Swept]:
+def sweep_struck(world: World, call: str, strike: Callable[[], None], *, at: int = 1, after: bool) -> list[SweepResult]:
     """Run a sweep, and call `strike` at the `at`-th store call with the given name."""
     wire = Tripwire(strike)
     wire.arm(at, after=after, name=("", call))
@@ -155,7 +155,7 @@ def verified(world: World, days: int) -> int:
     """Run one unit's move to warm up to, but not including, its commit."""
     world.insert_day(days_ago(days))
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
-    for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+    for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY):
         lifecycle.run_moves(world.stores, [move_id], world.now, "test", [step])
     return move_id
 
@@ -171,7 +171,7 @@ def test_conflict_while_retiring_the_source_does_not_repeat_the_commit(two: Worl
 
     wire = Tripwire(conflict)
     wire.arm(1, name=("", "hot.begin settle"))
-    (committed,) = lifecycle.run_moves(wired(two.stores, wire), [move_id], two.now, "test", [Step.COMMIT])
+    (committed,) = lifecycle.run_moves(wired(two.stores, wire), [move_id], two.now, "test", [MoveStep.COMMIT])
     assert committed.record.state is State.COMMITTED
     assert wire.names.count("warm.begin commit") == 1
     assert wire.names.count("hot.begin settle") == 2
@@ -202,7 +202,7 @@ def test_two_movers_retire_the_same_source_concurrently(two: World, at: int) -> 
     two.insert_day(days_ago(0))
     move_id = verified(two, 30)
     with two.stores.ledger.lease(move_id, "first") as leased:
-        work = Work(two.stores, two.dataset, leased, two.now, "first")
+        work = MoveContext(two.stores, two.dataset, leased, two.now, "first")
         committed = handover.commit(work)
     met: list[errors.TieringError | None] = []
 
@@ -215,7 +215,7 @@ def test_two_movers_retire_the_same_source_concurrently(two: World, at: int) -> 
 
     wire = Tripwire(second, statements=True)
     wire.arm(at, after=True, name=("", "hot.execute"))
-    handover.retire_source(Work(wired(two.stores, wire), two.dataset, committed, two.now, "first"))
+    handover.retire_source(MoveContext(wired(two.stores, wire), two.dataset, committed, two.now, "first"))
     assert len(met) == 1
     handover.retire_source(work.at(committed))
     with two.stores.hot.transaction("look", "sealed") as connection:
@@ -233,7 +233,7 @@ def test_undo_window_counts_from_the_run_that_commits(world: World) -> None:
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
     (move_id,) = world.begin(Transition.COMPRESS)
-    lifecycle.run_moves(world.stores, [move_id], world.now, "died", [Step.SEAL])
+    lifecycle.run_moves(world.stores, [move_id], world.now, "died", [MoveStep.SEAL])
     late = world.now + timedelta(days=40)
     assert lifecycle.run_move(world.stores, move_id, late, "late").state is State.COMMITTED
     assert [item.trashed_at for item in waiting(world)] == [late]

@@ -18,7 +18,7 @@ from tiering.lifecycle import deep_archive as restores
 from tiering.lifecycle import readable
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.lake_file import fetched
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.plan.storage_class import ready_about
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, StorageClass, Tier, Transition
@@ -128,11 +128,11 @@ def test_cold_object_moves_through_the_storage_classes(world: World) -> None:
 def test_crashed_archive_move_is_resumed(world: World, done: str) -> None:
     """The run changed the storage class and crashed before recording it."""
     (move_id,) = world.begin(Transition.ARCHIVE)
-    record = lifecycle.run_moves(world.stores, [move_id], world.now, "dead", [Step.SEAL])[0].record
+    record = lifecycle.run_moves(world.stores, [move_id], world.now, "dead", [MoveStep.SEAL])[0].record
     key = world.stores.key(record.source)
     world.stores.objects.change_class(key, IA, world.stores.objects.stat(key).etag, keep_source=True)
     if done == "verify":
-        lifecycle.run_moves(world.stores, [move_id], world.now, "dead", [Step.COPY])
+        lifecycle.run_moves(world.stores, [move_id], world.now, "dead", [MoveStep.COPY])
         world.stores.objects.finish_change(key)
     receipt = lifecycle.run_move(world.stores, move_id, world.now, "next")
     assert receipt.state is State.COMMITTED
@@ -143,12 +143,12 @@ def test_crashed_archive_move_is_resumed(world: World, done: str) -> None:
 @pytest.mark.slow
 def test_object_that_differs_from_the_ledger_is_quarantined(world: World) -> None:
     (move_id,) = world.begin(Transition.ARCHIVE)
-    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.SEAL])
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.SEAL])
     key = world.stores.key(unit(world).location)
     world.stores.objects._client.put_object(Bucket=world.stores.lake_bucket, Key=key, Body=b"somebody's")
-    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.COPY])
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.COPY])
     with pytest.raises(errors.CorruptCopy, match=key):
-        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.VERIFY])
+        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.VERIFY])
     assert world.stores.ledger.move(move_id).state is State.QUARANTINED
 
 

@@ -13,7 +13,7 @@ import pytest
 from tests.fakes import Tripwire, wired
 from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering import errors
-from tiering.lifecycle.backfill import Backfilled, backfill
+from tiering.lifecycle.backfill import BackfillResult, backfill
 from tiering.model import Tier, Transition, Unit
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -55,7 +55,7 @@ def lines(day: datetime, close: str = "10.5", minutes: int = 5) -> bytes:
     return encode_rows(bars, TYPES)
 
 
-def write(world: World, *parts: bytes, stores: Stores | None = None) -> Backfilled:
+def write(world: World, *parts: bytes, stores: Stores | None = None) -> BackfillResult:
     return backfill(stores or world.stores, world.dataset, COLUMNS, parts, NOW, "test")
 
 
@@ -74,7 +74,7 @@ def home(world: World, day: datetime) -> tuple[Tier, int, int]:
 
 
 def test_first_and_next_generation(world: World) -> None:
-    assert write(world, lines(OLD, "1"), lines(OLD, "10.5")) == Backfilled(
+    assert write(world, lines(OLD, "1"), lines(OLD, "10.5")) == BackfillResult(
         (Unit("market_bars", OLD, OLD + timedelta(days=1)),), 5
     )
     assert home(world, OLD) == (Tier.COLD, 1, 5)

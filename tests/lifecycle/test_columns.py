@@ -15,7 +15,7 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import columns, install
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
 from tiering.query.api import query
 from tiering.query.stores import duck
@@ -170,7 +170,7 @@ def test_warm_units_follow_schema_changes_without_loss(world: World) -> None:
     moves = world.begin(Transition.COMPRESS)
     assert len(moves) == 3
     lifecycle.run_move(world.stores, moves[0], NOW, "test")
-    for step in (Step.SEAL, Step.COPY, Step.VERIFY):
+    for step in (MoveStep.SEAL, MoveStep.COPY, MoveStep.VERIFY):
         lifecycle.run_moves(world.stores, [moves[1]], NOW, "test", [step])
     with world.stores.hot.transaction("grant", "view") as connection:
         execute(connection, "GRANT SELECT ON live.market_bars TO PUBLIC")
@@ -202,7 +202,7 @@ def test_warm_units_follow_schema_changes_without_loss(world: World) -> None:
 
 @pytest.mark.slow
 def test_open_moves_keep_the_default_of_a_column_that_is_added_meanwhile(world: World) -> None:
-    steps = (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY)
+    steps = (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY)
     for age in (OLD, MIDDLE, 40, 30):
         insert(world, days_ago(age), NAMES, "1, 9, 0.5, s, s, s, 'old', 2, 7")
     for number, transition in enumerate((*ALL, Transition.MERGE)):

@@ -19,7 +19,7 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tests.seeds import choose_seed
 from tests.stores.test_lake import outside_catalog
 from tiering import errors
-from tiering.lifecycle.compact import Joined, compact
+from tiering.lifecycle.compact import CompactionResult, compact
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Transition
@@ -43,7 +43,7 @@ def world(fresh_settings: Settings) -> Iterator[World]:
         yield opened
 
 
-def join(world: World, **limits: int) -> list[Joined]:
+def join(world: World, **limits: int) -> list[CompactionResult]:
     return compact(world.stores, world.dataset, "test", **limits)
 
 

@@ -19,7 +19,7 @@ from tests.lifecycle.random_units import COLUMNS, draw_rows, draw_suite
 from tests.seeds import choose_seed
 from tiering.lifecycle.checkpoints import gx, run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
-from tiering.lifecycle.checkpoints.plan import COMPILED, Operation, plan_checks
+from tiering.lifecycle.checkpoints.plan import COMPILED, CheckOperation, plan_checks
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import EXACT_COLUMN
 from tiering.stores.postgres import copy as pgcopy
@@ -71,7 +71,7 @@ def in_arrow(connection, checks):
         check
         for check in checks.compiled
         if can_evaluate(check, checks.dataset)
-        if check.operation is not Operation.UNIQUE and not exact & set(check.expectation.columns)
+        if check.operation is not CheckOperation.UNIQUE and not exact & set(check.expectation.columns)
     ]
     expectations = tuple(check.expectation for check in compiled)
     validator = ArrowValidator(replace(checks, compiled=tuple(compiled), expectations=expectations))
@@ -136,6 +136,8 @@ def test_random_units_get_the_results_of_great_expectations(connection, oracle, 
     if count > 100:
         expected = {(path, name, success) for path in found for name in COMPILED for success in (True, False)}
         sql_only = {
-            name for name, (operation, _) in COMPILED.items() if operation in (Operation.UNIQUE, Operation.REGEX)
+            name
+            for name, (operation, _) in COMPILED.items()
+            if operation in (CheckOperation.UNIQUE, CheckOperation.REGEX)
         }
         assert {one for one in expected - set(totals) if one[0] == "SQL" or one[1] not in sql_only} == set()

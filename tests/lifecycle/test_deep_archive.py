@@ -15,7 +15,7 @@ from tests.lifecycle.test_archive import DEEP, IA, LOOKS, OLD, glacier, look, mo
 from tests.lifecycle.world import NOW, World, days_ago
 from tiering import errors
 from tiering.erasure.api import erase
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import rehydrate
 from tiering.lifecycle.fsck import fsck
@@ -101,11 +101,11 @@ def test_erasure_in_deep_archive_resumes_after_the_restore(people: People) -> No
     before = archived(people)
     for _ in range(2):
         with pytest.raises(errors.InDeepArchive, match=f"2 objects of user_activity: {REQUESTED}"):
-            erase(people.stores, Person(PERSON), "request 1", "test", NOW)
+            erase(people.stores, DataSubject(PERSON), "request 1", "test", NOW)
     assert archived(people) == before
     look_at_all()
     others = people.others()
-    certificate = erase(people.stores, Person(PERSON), "request 1", "test", READY)
+    certificate = erase(people.stores, DataSubject(PERSON), "request 1", "test", READY)
     assert certificate["complete"], certificate
     assert certificate["proof"]["hits"] == []
     assert people.persons_rows() == 0

@@ -16,7 +16,7 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.install import install_schemas
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
 from tiering.lifecycle.undo import return_unit
 from tiering.model import State, StorageClass, Tier, Transition
@@ -76,13 +76,13 @@ def test_objects_overwritten_or_deleted_meanwhile_are_skipped(files: Files) -> N
     at = files.after(days=40)
     (move_id,) = files.begin(at)
     files.write("early", b"written before the seal, today")
-    lifecycle.run_moves(files.stores, [move_id], at, "test", [Step.SEAL])
+    lifecycle.run_moves(files.stores, [move_id], at, "test", [MoveStep.SEAL])
     files.write("over", b"a new chart")
     files.stores.files._client.delete_object(Bucket=files.stores.files.bucket, Key="charts/gone")
     files.write("new", b"late")
-    lifecycle.run_moves(files.stores, [move_id], at, "test", [Step.COPY])
-    lifecycle.run_moves(files.stores, [move_id], at, "test", [Step.VERIFY])
-    lifecycle.run_moves(files.stores, [move_id], at, "test", [Step.COMMIT])
+    lifecycle.run_moves(files.stores, [move_id], at, "test", [MoveStep.COPY])
+    lifecycle.run_moves(files.stores, [move_id], at, "test", [MoveStep.VERIFY])
+    lifecycle.run_moves(files.stores, [move_id], at, "test", [MoveStep.COMMIT])
     assert files.classes() == {"early": "STANDARD_IA", "over": "STANDARD", "kept": "STANDARD_IA", "new": "STANDARD"}
     assert files.body("over") == b"a new chart"
     assert {row.key for row in files.rows()} == {"charts/early", "charts/kept"}

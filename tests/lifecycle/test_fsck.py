@@ -11,7 +11,7 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.plan.fsck import REMEDIES, Code
+from tiering.lifecycle.plan.fsck import REMEDIES, FindingCode
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres.connection import execute
@@ -27,7 +27,7 @@ def world(fresh_settings: Settings) -> Iterator[World]:
         yield opened
 
 
-def codes(world: World, *, deep: bool = False) -> set[Code]:
+def codes(world: World, *, deep: bool = False) -> set[FindingCode]:
     return {finding.code for finding in fsck(world.stores, NOW, deep=deep).findings}
 
 
@@ -61,9 +61,9 @@ def test_consistent_stores_with_two_databases_have_no_findings(fresh_two_databas
 def test_missing_object_and_wrong_size(world: World) -> None:
     record = cold(world)
     overwrite(world, record, b"PAR1")
-    assert codes(world) == {Code.WRONG_SIZE}
+    assert codes(world) == {FindingCode.WRONG_SIZE}
     world.stores.objects.delete([world.stores.key(record.location)])
-    assert codes(world) == {Code.MISSING_OBJECT}
+    assert codes(world) == {FindingCode.MISSING_OBJECT}
 
 
 def test_a_flipped_bit_is_found_by_the_deep_check(world: World) -> None:
@@ -74,7 +74,7 @@ def test_a_flipped_bit_is_found_by_the_deep_check(world: World) -> None:
     data[len(data) // 2] ^= 1
     overwrite(world, record, bytes(data))
     assert codes(world) == set()
-    assert codes(world, deep=True) == {Code.WRONG_HASH}
+    assert codes(world, deep=True) == {FindingCode.WRONG_HASH}
 
 
 @pytest.mark.slow
@@ -86,7 +86,7 @@ def test_detached_and_unknown_warm_partitions(world: World) -> None:
             connection,
             "CREATE TABLE warm.by_hand PARTITION OF warm.market_bars FOR VALUES FROM ('2020-01-01') TO ('2020-01-02')",
         )
-    assert codes(world) == {Code.MISSING_TABLE, Code.UNKNOWN_PARTITION}
+    assert codes(world) == {FindingCode.MISSING_TABLE, FindingCode.UNKNOWN_PARTITION}
 
 
 @pytest.mark.slow
@@ -96,17 +96,17 @@ def test_deep_check_finds_rows_deleted_externally(world: World) -> None:
         execute(connection, f"ALTER TABLE {warm.location} DISABLE TRIGGER USER")
         execute(connection, f"DELETE FROM {warm.location} WHERE symbol = 'S1'")
     assert codes(world) == set()
-    assert codes(world, deep=True) == {Code.WRONG_ROWS}
+    assert codes(world, deep=True) == {FindingCode.WRONG_ROWS}
 
 
 @pytest.mark.slow
 def test_file_only_in_iceberg_or_only_in_the_ledger(world: World) -> None:
     record = cold(world)
     world.stores.lake.publish(world.stores.lake.stage(world.dataset.name, remove=[record.location]))
-    assert codes(world) == {Code.NOT_IN_LAKE}
+    assert codes(world) == {FindingCode.NOT_IN_LAKE}
     with world.stores.warm.transaction("break", "the ledger") as connection:
         execute(connection, "UPDATE tiering.unit SET tier = 'expired', location = '' WHERE tier = 'cold'")
-    assert codes(world) == {Code.ORPHAN_OBJECT}
+    assert codes(world) == {FindingCode.ORPHAN_OBJECT}
     assert fsck(world.stores, NOW).is_clean
 
 
@@ -117,15 +117,15 @@ def test_a_stale_move_and_overdue_trash(world: World) -> None:
     lifecycle.begin_moves(world.stores, lifecycle.plan_dataset(world.stores, world.dataset, NOW))
     later = NOW.replace(year=2100)
     found = {finding.code for finding in fsck(world.stores, later).findings}
-    assert found == {Code.STALE_MOVE, Code.OVERDUE_TRASH}
+    assert found == {FindingCode.STALE_MOVE, FindingCode.OVERDUE_TRASH}
 
 
 @pytest.mark.slow
 def test_a_column_that_the_warm_table_lacks(world: World) -> None:
     with world.stores.hot.transaction("drift", "the hot table") as connection:
         execute(connection, "ALTER TABLE hot.market_bars ADD COLUMN vwap numeric(18, 8)")
-    assert codes(world) == {Code.SCHEMA_DRIFT}
+    assert codes(world) == {FindingCode.SCHEMA_DRIFT}
 
 
 def test_every_kind_of_finding_names_a_remedy() -> None:
-    assert set(REMEDIES) == set(Code)
+    assert set(REMEDIES) == set(FindingCode)

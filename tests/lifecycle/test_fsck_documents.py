@@ -9,14 +9,14 @@ import pytest
 from tests.lifecycle.documents.document_world import DocumentWorld, open_documents
 from tests.lifecycle.world import NOW, days_ago
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.plan.fsck import Code
+from tiering.lifecycle.plan.fsck import FindingCode
 from tiering.model import Tier, Transition
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
 
 
-def codes(world: DocumentWorld) -> list[tuple[Code, str]]:
+def codes(world: DocumentWorld) -> list[tuple[FindingCode, str]]:
     return [(finding.code, finding.subject) for finding in fsck(world.stores, NOW, deep=True).findings]
 
 
@@ -35,14 +35,14 @@ def test_moved_documents_match_the_ledger_and_missing_ones_are_found(
         assert codes(world) == []
 
         world.warm.delete_one({})
-        assert codes(world) == [(Code.WRONG_ROWS, str(units[Tier.WARM].unit))]
+        assert codes(world) == [(FindingCode.WRONG_ROWS, str(units[Tier.WARM].unit))]
         objects, key = world.stores.objects, world.stores.key(units[Tier.COLD].location)
         data = io.BytesIO()
         objects.fetch(key, data)
         spoilt = bytearray(data.getvalue())
         spoilt[len(spoilt) // 2] ^= 1
         objects._client.put_object(Bucket=objects.bucket, Key=key, Body=bytes(spoilt))
-        assert Code.WRONG_HASH in {code for code, _ in codes(world)}
+        assert FindingCode.WRONG_HASH in {code for code, _ in codes(world)}
 
 
 def test_trash_of_expired_documents_is_consistent_until_it_is_dropped(fresh_settings: Settings) -> None:
@@ -60,4 +60,4 @@ def test_trash_of_expired_documents_is_consistent_until_it_is_dropped(fresh_sett
         assert codes(world) == []
 
         world.warm.drop()
-        assert Code.MISSING_TRASH in {code for code, _ in codes(world)}
+        assert FindingCode.MISSING_TRASH in {code for code, _ in codes(world)}

@@ -20,7 +20,7 @@ from tiering.embedded.binaries import find_postgres_bin
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.tables import hot_to_warm
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Transition
 from tiering.stores.opening import open_stores
 
@@ -65,7 +65,7 @@ class Events:
     def seal(self):
         [move_id] = self.world.begin(Transition.HOT_TO_WARM)
         with self.world.stores.ledger.lease(move_id, "test") as record:
-            hot_to_warm.seal(Work(self.world.stores, self.world.dataset, record, NOW, "test"))
+            hot_to_warm.seal(MoveContext(self.world.stores, self.world.dataset, record, NOW, "test"))
 
     def row(self, number, day):
         return self.sql("SELECT * FROM live.events WHERE (id, ts) = (%s, %s)", (number, day))[0][2:]

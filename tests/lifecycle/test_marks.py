@@ -19,7 +19,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, marks
 from tiering.lifecycle.audit import anchor_head
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.steps import run_step
 from tiering.model import Transition
 from tiering.monitor.data import collect_divergences
@@ -105,7 +105,7 @@ def test_every_step_is_refused(site):
     with site.stores() as stores:
         plan = lifecycle.plan_dataset(stores, stores.policies.dataset("news"), NOW, [Transition.HOT_TO_WARM])
         ids = lifecycle.begin_moves(stores, plan)
-        for step in Step:
+        for step in MoveStep:
             marks.declare(stores, "by hand")
             before = stores.ledger.move(ids[0]).state
             with pytest.raises(errors.NotReconciled, match="by hand.*tiering reconcile"):

@@ -12,7 +12,7 @@ from tests.older_postgres import MAJORS, older_postgres
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import unusual_expiry
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Tier, Transition, Unit
 from tiering.policy.spans import add
@@ -199,7 +199,7 @@ def test_sealed_partition_rejects_direct_writes_and_the_hot_table_accepts_them(w
     world.insert_day(day)
     world.insert_day(days_ago(0))
     (move_id,) = world.begin()
-    record = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.SEAL])[0].record
+    record = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.SEAL])[0].record
     with (
         pytest.raises(errors.PermanentError, match="is sealed"),
         world.stores.hot.transaction("write", record.source) as connection,
@@ -221,7 +221,7 @@ def test_a_second_run_cannot_take_a_leased_move_and_a_fenced_one_cannot_commit(w
     assert world.begin() == [move_id]
     with world.stores.ledger.lease(move_id, "first") as record:
         with pytest.raises(errors.LeaseHeld, match="first"):
-            lifecycle.run_moves(world.stores, [move_id], world.now, "second", [Step.SEAL])
+            lifecycle.run_moves(world.stores, [move_id], world.now, "second", [MoveStep.SEAL])
         with world.stores.warm.transaction("take over", "the lease") as connection:
             execute(connection, "UPDATE tiering.move SET lease_epoch = lease_epoch + 1 WHERE move_id=%s", (move_id,))
         with pytest.raises(errors.LeaseHeld, match="lost"):
@@ -235,9 +235,9 @@ def test_copy_that_fails_verification_is_quarantined_and_repeated_after_release(
     world.run(Transition.HOT_TO_WARM)
     rows = world.rows()
     (move_id,) = world.begin(Transition.WARM_TO_COLD)
-    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.SEAL])
-    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.CHECK])
-    record = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.COPY])[0].record
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.SEAL])
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.CHECK])
+    record = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.COPY])[0].record
     with world.stores.warm.transaction("spoil", "the hash") as connection:
         execute(
             connection,
@@ -245,7 +245,7 @@ def test_copy_that_fails_verification_is_quarantined_and_repeated_after_release(
             (move_id,),
         )
     with pytest.raises(errors.VerificationError, match="sha256"):
-        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.VERIFY])
+        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.VERIFY])
     assert world.stores.ledger.move(move_id).state is State.QUARANTINED
     assert world.rows() == rows
     lifecycle.release(world.stores, record.unit, "test")

@@ -18,7 +18,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle.checkpoints import gx
 from tiering.lifecycle.checkpoints.plan import COMPILED
 from tiering.lifecycle.checkpoints.trial import lint_suites
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
 from tiering.monitor.doctor import examine
 from tiering.policy.parser import parse_policies
@@ -59,7 +59,7 @@ def bars_with_own_suite(settings, directory):
 
 def check(world, transition):
     (move_id,) = world.begin(transition)
-    (done,) = lifecycle.run_moves(world.stores, [move_id], days_ago(0), "test", [Step.SEAL, Step.CHECK])
+    (done,) = lifecycle.run_moves(world.stores, [move_id], days_ago(0), "test", [MoveStep.SEAL, MoveStep.CHECK])
     return done.report
 
 

@@ -23,7 +23,7 @@ from tiering.model import Plan, Tier, Transition
 from tiering.settings import Settings
 from tiering.stores.ledger import placement as pins
 from tiering.stores.postgres.connection import fetch
-from tiering.stores.redis.heat import HeatCounters, Touch
+from tiering.stores.redis.heat import HeatCounters, HeatTouch
 
 BARS = "market_bars"
 READ, UNREAD = days_ago(8), days_ago(7)
@@ -46,9 +46,9 @@ def world(cluster_settings: Settings) -> Iterator[World]:
             world.insert_day(day)
         install.prepare_units(world.stores, world.dataset, NOW)
         heat = patient(cluster_settings)
-        heat.record(Touch(BARS, NOW - timedelta(days=10), [READ]))
-        heat.record(Touch(BARS, NOW - timedelta(hours=1), [READ], ["AAPL"], weight=500))
-        heat.record(Touch(BARS, NOW - timedelta(hours=1), symbols=["MSFT"], weight=3))
+        heat.record(HeatTouch(BARS, NOW - timedelta(days=10), [READ]))
+        heat.record(HeatTouch(BARS, NOW - timedelta(hours=1), [READ], ["AAPL"], weight=500))
+        heat.record(HeatTouch(BARS, NOW - timedelta(hours=1), symbols=["MSFT"], weight=3))
         heat.close()
         yield world
 
@@ -57,7 +57,7 @@ def patient(settings: Settings) -> HeatCounters:
     return HeatCounters(settings.redis_url, timeout_seconds=10)
 
 
-def place(world: World, at: datetime = NOW) -> placement.Applied:
+def place(world: World, at: datetime = NOW) -> placement.AppliedPlacement:
     outcome = placement.place(world.stores, patient_of(world), world.dataset, at)
     return placement.apply(world.stores, outcome, "test")
 
@@ -110,7 +110,7 @@ def test_a_pin_ends_at_the_latest_date_of_the_policy(world: World) -> None:
     world.insert_day(READ + timedelta(days=12))
     at = READ + timedelta(days=12, hours=13)
     heat = patient_of(world)
-    heat.record(Touch(BARS, at, [READ], weight=100_000))
+    heat.record(HeatTouch(BARS, at, [READ], weight=100_000))
     heat.close()
     place(world, at)
     assert READ in days(planned(world, at))
@@ -186,7 +186,7 @@ def test_pins_outlive_a_killed_redis_until_they_expire(world: World, stack_direc
     place(world)
     with Stack(stack_directory / "redis-lost", services={"redis"}) as own:
         heat = HeatCounters(SecretStr(own.redis.url), timeout_seconds=5)
-        heat.record(Touch(BARS, NOW, [READ]))
+        heat.record(HeatTouch(BARS, NOW, [READ]))
         own.kill("redis")
         outcome = placement.place(world.stores, heat, world.dataset, NOW + timedelta(hours=12))
         heat.close()

@@ -24,7 +24,7 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, plans
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Tier, Transition
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
@@ -171,7 +171,7 @@ def test_apply_skips_moves_finished_meanwhile_and_runs_the_rest(world: World) ->
     document = sealed(world)
     world.run(Transition.HOT_TO_WARM)  # another scheduler finishes some moves first
     begun = world.begin(Transition.MERGE)  # … and crashes during another
-    lifecycle.run_moves(world.stores, [begun[0]], NOW, "a run that died", [Step.SEAL])
+    lifecycle.run_moves(world.stores, [begun[0]], NOW, "a run that died", [MoveStep.SEAL])
     applied = plans.apply(world.stores, document, NOW, OWNER)
     assert applied.done_before == 2
     assert {receipt.state for receipt in applied.receipts} == {State.COMMITTED}
@@ -181,7 +181,7 @@ def test_apply_skips_moves_finished_meanwhile_and_runs_the_rest(world: World) ->
 @pytest.mark.slow
 def test_a_move_that_was_open_when_the_plan_was_made_is_finished_once(world: World) -> None:
     (first, *_) = world.begin(Transition.HOT_TO_WARM)
-    lifecycle.run_moves(world.stores, [first], NOW, "a run that died", [Step.SEAL])
+    lifecycle.run_moves(world.stores, [first], NOW, "a run that died", [MoveStep.SEAL])
     document = sealed(world)
     assert "SEALED" in {row["open_at"] for row in document["moves"]}
     lifecycle.run_move(world.stores, first, NOW, "the run that carried it on")

@@ -14,11 +14,11 @@ from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
 from tiering.lifecycle.tables import compress as pack
 from tiering.lifecycle.tables import hot_to_warm as handover
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Plan, State, Transition
 from tiering.settings import Settings
 from tiering.stores.ledger.records import MoveRecord
@@ -111,7 +111,7 @@ def test_unit_that_moves_during_a_survey_is_still_found(world: World) -> None:
     for at in range(1, 9):
         world.insert_day(days_ago(30 + at), minutes=1)
         (move_id,) = lifecycle.begin_moves(world.stores, planned(world, Transition.HOT_TO_WARM))
-        for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+        for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY):
             lifecycle.run_moves(world.stores, [move_id], world.now, "second", [step])
         wire = Tripwire(lambda id=move_id: hand_over(world, id), statements=True)
         wire.arm(at, after=True)
@@ -127,7 +127,7 @@ def test_survey_terminates_even_if_a_unit_moves_at_each_of_its_reads(world: Worl
         world.insert_day(days_ago(days), symbols=1, minutes=1)
     leaving = lifecycle.begin_moves(world.stores, planned(world, Transition.HOT_TO_WARM))
     for move_id in leaving:
-        for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+        for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY):
             lifecycle.run_moves(world.stores, [move_id], world.now, "second", [step])
 
     class Busy(Tripwire):
@@ -146,7 +146,7 @@ def test_survey_terminates_even_if_a_unit_moves_at_each_of_its_reads(world: Worl
 def hand_over(world: World, move_id: int) -> None:
     """Commit with plain statements, unless the survey has already locked the table and so is safe."""
     with suppress(errors.TransientError), world.stores.ledger.lease(move_id, "second") as record:
-        work = Work(world.stores, world.dataset, record, world.now, "second")
+        work = MoveContext(world.stores, world.dataset, record, world.now, "second")
         with world.stores.hot.transaction("try", "lock", lock_timeout_ms=50) as connection:
             execute(connection, f"LOCK TABLE {record.source} IN ACCESS EXCLUSIVE MODE")
         handover.commit(work)
@@ -169,12 +169,12 @@ def test_sweep_drops_the_hot_copy_that_a_crash_left_attached(fresh_two_database_
         learn = Tripwire()
         at = None
         for move_id in lifecycle.begin_moves(world.stores, plan):
-            for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+            for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY):
                 lifecycle.run_moves(world.stores, [move_id], world.now, "test", [step])
             wire = learn if at is None else Tripwire(crash)
             wire.arm(at)
             with suppress(Crash):
-                lifecycle.run_moves(wired(world.stores, wire), [move_id], world.now, "test", [Step.COMMIT])
+                lifecycle.run_moves(wired(world.stores, wire), [move_id], world.now, "test", [MoveStep.COMMIT])
             at = learn.names.index("hot.begin settle") + 1
         assert lifecycle.receipt(world.stores, move_id).state is State.COMMITTED
 
@@ -192,17 +192,17 @@ def test_run_that_lost_its_lease_does_not_copy_again(fresh_two_database_settings
         world.insert_day(days_ago(0))
         world.insert_day(days_ago(30))
         (move_id,) = lifecycle.begin_moves(world.stores, planned(world, Transition.HOT_TO_WARM))
-        for step in (Step.SEAL, Step.CHECK):
+        for step in (MoveStep.SEAL, MoveStep.CHECK):
             lifecycle.run_moves(world.stores, [move_id], world.now, "first", [step])
         with world.stores.ledger.lease(move_id, "first") as record:
-            stale = Work(world.stores, world.dataset, record, world.now, "first")
-        for step in (Step.COPY, Step.VERIFY):
+            stale = MoveContext(world.stores, world.dataset, record, world.now, "first")
+        for step in (MoveStep.COPY, MoveStep.VERIFY):
             done = lifecycle.run_moves(world.stores, [move_id], world.now, "second", [step])[0].record
         with pytest.raises(errors.LeaseHeld, match="lost"):
             handover.copy(stale)
         with world.stores.warm.transaction("look", "stage") as connection:
             assert fetch(connection, f"SELECT count(*) FROM {done.target}") == [(60,)]
-        (committed,) = lifecycle.run_moves(world.stores, [move_id], world.now, "second", [Step.COMMIT])
+        (committed,) = lifecycle.run_moves(world.stores, [move_id], world.now, "second", [MoveStep.COMMIT])
         assert committed.record.state is State.COMMITTED
 
 
@@ -216,10 +216,10 @@ def test_run_that_lost_its_lease_does_not_compress_again(world: World) -> None:
     world.run(Transition.HOT_TO_WARM)
     rows = world.rows()
     (move_id,) = world.begin(Transition.COMPRESS)
-    lifecycle.run_moves(world.stores, [move_id], world.now, "first", [Step.SEAL])
+    lifecycle.run_moves(world.stores, [move_id], world.now, "first", [MoveStep.SEAL])
     with world.stores.ledger.lease(move_id, "first") as record:
-        stale = Work(world.stores, world.dataset, record, world.now, "first")
-    done = lifecycle.run_moves(world.stores, [move_id], world.now, "second", [Step.COPY])[0].record
+        stale = MoveContext(world.stores, world.dataset, record, world.now, "first")
+    done = lifecycle.run_moves(world.stores, [move_id], world.now, "second", [MoveStep.COPY])[0].record
     before = oid_of(world, done)
     with pytest.raises(errors.LeaseHeld, match="lost"):
         pack.copy(stale)

@@ -51,7 +51,9 @@ def world(settings: Settings) -> Iterator[World]:
         yield opened
 
 
-def bring(world: World, first: int, last: int, at: datetime = NOW, keep: Span = WEEK) -> list[rehydrate.Rehydrated]:
+def bring(
+    world: World, first: int, last: int, at: datetime = NOW, keep: Span = WEEK
+) -> list[rehydrate.RehydrationResult]:
     """Rehydrate the days from `first` days ago up to, but not including, `last` days ago."""
     return rehydrate.rehydrate(world.stores, world.dataset, days_ago(first), days_ago(last), at, keep, "test")
 

@@ -10,8 +10,8 @@ from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import CheckpointReport
-from tiering.lifecycle.plan.steps import Step
-from tiering.lifecycle.steps import Outcome, UnitsFailed, run_step
+from tiering.lifecycle.plan.steps import MoveStep
+from tiering.lifecycle.steps import GroupOutcome, UnitsFailed, run_step
 from tiering.model import State, Transition
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch, identifier
@@ -29,7 +29,7 @@ END$$;
 CREATE TRIGGER refuse BEFORE UPDATE ON tiering.move FOR EACH ROW EXECUTE FUNCTION tiering.refuse()"""
 
 
-def take(world: World, ids: list[int], step: Step) -> Outcome:
+def take(world: World, ids: list[int], step: MoveStep) -> GroupOutcome:
     shown: list[CheckpointReport] = []
     outcome = run_step(world.stores, step, ids, world.now, "the group's run", shown.append)
     assert shown == []
@@ -44,7 +44,7 @@ def test_verification_failure_is_still_reported_when_the_step_is_retried_for_ano
             world.insert_day(days_ago(days))
         rows = world.rows()
         ids = unequal, broken, sound = world.begin(Transition.HOT_TO_WARM)
-        for step in (Step.SEAL, Step.CHECK, Step.COPY):
+        for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY):
             outcome = take(world, ids, step)
             assert (outcome.remaining, outcome.leased, outcome.failed) == (tuple(ids), {}, {})
         copy = identifier(world.stores.ledger.move(unequal).target)
@@ -53,7 +53,7 @@ def test_verification_failure_is_still_reported_when_the_step_is_retried_for_ano
             execute(connection, REFUSE_ONCE.format(move_id=broken))
 
         with pytest.raises(UnitsFailed, match="refused by the test") as first:
-            take(world, ids, Step.VERIFY)
+            take(world, ids, MoveStep.VERIFY)
         assert {move: type(error) for move, error in first.value.outcome.failed.items()} == {
             unequal: errors.FingerprintMismatch,
             broken: errors.StoreUnavailable,
@@ -63,10 +63,10 @@ def test_verification_failure_is_still_reported_when_the_step_is_retried_for_ano
         assert crossed.outcome.remaining == (sound,)
 
         with pytest.raises(UnitsFailed, match="volume") as again:
-            take(world, ids, Step.VERIFY)
+            take(world, ids, MoveStep.VERIFY)
         assert [type(error) for error in again.value.outcome.failed.values()] == [errors.VerificationError]
         assert again.value.outcome.remaining == (broken, sound)
-        assert take(world, [broken, sound], Step.COMMIT).remaining == (broken, sound)
+        assert take(world, [broken, sound], MoveStep.COMMIT).remaining == (broken, sound)
 
         with world.stores.warm.transaction("count", "audit") as connection:
             noted = "SELECT count(*) FROM tiering.audit WHERE action = 'verification-failed'"

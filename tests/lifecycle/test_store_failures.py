@@ -21,7 +21,7 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
@@ -139,8 +139,8 @@ def test_object_store_failure_in_each_step_of_an_export(
     proxy = FaultyProxy(fresh_settings.s3_url)
     try:
         with with_settings(world, fresh_settings, s3_url=proxy.url) as stores:
-            lifecycle.run_moves(stores, [move_id], world.now, "test", [Step.SEAL])
-            for step in (Step.CHECK, Step.VERIFY, Step.COMMIT):  # the check makes the copy
+            lifecycle.run_moves(stores, [move_id], world.now, "test", [MoveStep.SEAL])
+            for step in (MoveStep.CHECK, MoveStep.VERIFY, MoveStep.COMMIT):  # the check makes the copy
                 with proxy.fault(fault):
                     error = error_of(
                         lambda step=step: lifecycle.run_moves(stores, [move_id], world.now, "test", [step])
@@ -150,11 +150,11 @@ def test_object_store_failure_in_each_step_of_an_export(
                     assert_clear(error)
                 if not expected:
                     assert error is None or isinstance(error, errors.TransientError), error
-                if expected and step is Step.CHECK:
+                if expected and step is MoveStep.CHECK:
                     assert isinstance(error, expected), error
                 assert world.rows() == rows
                 lifecycle.run_moves(stores, [move_id], world.now, "test", [step])
-                lifecycle.run_moves(stores, [move_id], world.now, "test", [Step.COPY])
+                lifecycle.run_moves(stores, [move_id], world.now, "test", [MoveStep.COPY])
     finally:
         proxy.close()
     assert lifecycle.receipt(world.stores, move_id).state is State.COMMITTED
@@ -255,7 +255,7 @@ def test_postgres_restart_during_a_step(own_stack: Stack) -> None:
     """The server is killed at the fourth store call of each step and restarted. The step fails or completes."""
     with open_world(own_stack.settings()) as world:
         move_id, rows = begin_cold(world)
-        for step in Step:
+        for step in MoveStep:
 
             def crash() -> None:
                 own_stack.kill("postgres")
@@ -331,7 +331,7 @@ def test_server_change_during_a_move_is_reported_with_a_remedy_and_the_move_resu
     try:
         with open_world(settings) as world:
             move_id, rows = begin_cold(world)
-            for step in Step:
+            for step in MoveStep:
                 for name, (change, back, expected, remedy) in CHANGES.items():
                     say(change)
                     error = error_of(

@@ -16,7 +16,7 @@ from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Tier, Transition
 from tiering.policy.spans import add
@@ -123,12 +123,12 @@ def test_failed_commit_leaves_the_chunk_frozen_in_place(world: World) -> None:
 
     plan = lifecycle.plan_dataset(world.stores, world.dataset, later, [Transition.WARM_TO_COLD])
     (move_id,) = lifecycle.begin_moves(world.stores, plan)
-    for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+    for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY):
         lifecycle.run_moves(world.stores, [move_id], later, "test", [step])
     with world.stores.warm.transaction("forbid", "the last statement of the commit") as connection:
         execute(connection, "ALTER TABLE tiering.audit ADD CONSTRAINT no CHECK (action <> 'warm-to-cold') NOT VALID")
     with pytest.raises(errors.TieringError, match="violates check constraint"):
-        lifecycle.run_moves(world.stores, [move_id], later, "test", [Step.COMMIT])
+        lifecycle.run_moves(world.stores, [move_id], later, "test", [MoveStep.COMMIT])
     assert chunks(world) == before
     assert world.rows() == rows
     with (
@@ -139,7 +139,7 @@ def test_failed_commit_leaves_the_chunk_frozen_in_place(world: World) -> None:
 
     with world.stores.warm.transaction("allow", "the commit") as connection:
         execute(connection, "ALTER TABLE tiering.audit DROP CONSTRAINT no")
-    lifecycle.run_moves(world.stores, [move_id], later, "test", [Step.COMMIT])
+    lifecycle.run_moves(world.stores, [move_id], later, "test", [MoveStep.COMMIT])
     assert chunks(world) == []
     assert world.rows() == rows
 

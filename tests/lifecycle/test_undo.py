@@ -12,7 +12,7 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
 from tiering.lifecycle.undo import return_to_superseded, return_unit
 from tiering.lifecycle.undo_requests import cancel_expiries
@@ -118,7 +118,7 @@ def test_undoing_a_merge_gives_the_late_rows_back_and_keeps_newer_ones(world, is
         correct(world, symbol, 50)
     world.run(Transition.MERGE)
     correct(world, "S2", 60)
-    lifecycle.run_moves(world.stores, world.begin(Transition.MERGE), NOW, "killed", [Step.SEAL])
+    lifecycle.run_moves(world.stores, world.begin(Transition.MERGE), NOW, "killed", [MoveStep.SEAL])
     correct(world, "S8", 70)
     rows = seen(world)
 

@@ -22,7 +22,7 @@ from tests.matrix.servers import SERVERS, Server, places_of
 from tests.wait import IDLE_SECONDS_MAX
 from tiering import errors
 from tiering.backup.stores.postgres.programs import major_of
-from tiering.embedded.progress import POLL_SECONDS, Progress
+from tiering.embedded.progress import POLL_SECONDS, WaitProgress
 
 ROOT = Path(__file__).parents[2]
 OUT = ROOT / "build" / "matrix.json"
@@ -68,7 +68,7 @@ def wait_for(child: ForkProcess) -> str:
     """Wait as long as something moves; else ask the process to stop its servers and end. Return why it has no more."""
     trouble = ""
     for end in (child.terminate, child.kill):
-        progress = Progress(lambda: [child.pid or 0], idle_seconds_max=IDLE_SECONDS_MAX)
+        progress = WaitProgress(lambda: [child.pid or 0], idle_seconds_max=IDLE_SECONDS_MAX)
         while child.is_alive():
             child.join(POLL_SECONDS)
             if cause := progress.stalled():

@@ -32,7 +32,7 @@ from tiering.backup.vault.opening import bucket_of
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server, find_weed, read_version
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, bare_environment, chown_to_nobody, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, spawn, stop
 from tiering.embedded.state import write_private
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer
@@ -174,7 +174,7 @@ def _start_redis(running: ExitStack, program: Path, directory: Path) -> SecretSt
         program,
         *(word for name, value in options.items() for word in (f"--{name}", str(value))),
     ]
-    command = Command("redis", words, directory / "redis.log", bare_environment(directory), directory)
+    command = ServerCommand("redis", words, directory / "redis.log", bare_environment(directory), directory)
     running.callback(stop, spawn(command), signal.SIGTERM, STOP_SECONDS)
 
     def answers() -> bool:
@@ -203,7 +203,9 @@ def _pgbouncer(ignored: str, running: ExitStack, programs: Path, directory: Path
     write_private(home / "pgbouncer.ini", "\n".join([*lines, ""]))
     chown_to_nobody([home, home / "pgbouncer.ini"])
     (home / "log").touch(mode=0o600)
-    command = Command("pgbouncer", [programs, home / "pgbouncer.ini"], home / "log", bare_environment(home), home, True)
+    command = ServerCommand(
+        "pgbouncer", [programs, home / "pgbouncer.ini"], home / "log", bare_environment(home), home, True
+    )
     running.callback(stop, spawn(command), signal.SIGINT, STOP_SECONDS)
 
     def answers() -> bool:

@@ -22,7 +22,7 @@ from tiering.embedded import Stack
 from tiering.embedded.binaries import find_mongod
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import evaluate, firing
-from tiering.monitor.plan.replicas import REMEMBER_SECONDS, Replicas
+from tiering.monitor.plan.replicas import REMEMBER_SECONDS, ReplicaTracker
 from tiering.monitor.stores.collectors import RedisCollector, collect_disks, collect_mongo, collect_postgres
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.postgres.connection import Postgres
@@ -35,7 +35,7 @@ def lags(collect):
 
 
 def test_lag_of_a_lost_replica_grows_until_its_alert_fires():
-    replicas, states = Replicas("redis"), {}
+    replicas, states = ReplicaTracker("redis"), {}
     replicas.observe({"a": 1.0, "b": 0.0}, 0.0)
     for now in range(15, 135, 15):
         assert not firing(states)
@@ -96,7 +96,7 @@ def members(tmp_path_factory):
 @pytest.mark.slow
 def test_missing_mongodb_role_is_reported(members):
     with MongoServer(url_of(members.ports, "plain"), "mongodb/main") as server:
-        rights = collect_mongo(server, "mongodb/main", Replicas("mongodb/main")).missing_rights
+        rights = collect_mongo(server, "mongodb/main", ReplicaTracker("mongodb/main")).missing_rights
     assert any(right.metric == "replication_lag" and "clusterMonitor" in right.remedy for right in rights)
 
 
@@ -105,7 +105,7 @@ def test_missing_mongodb_role_is_reported(members):
 def test_mongodb_member_that_is_no_secondary_still_lags(members, state):
     port = members.ports[2]
     with MongoServer(url_of(members.ports), "mongodb/main") as server:
-        collect = partial(collect_mongo, server, "mongodb/main", Replicas("mongodb/main"))
+        collect = partial(collect_mongo, server, "mongodb/main", ReplicaTracker("mongodb/main"))
         if state == "RECOVERING":
             members.west.most_advanced().command("replSetMaintenance", True)
         else:
@@ -125,12 +125,12 @@ def test_role_without_pg_monitor_counts_all_connections_and_is_told(stack):
             until_end.enter_context(closing(psycopg2.connect(stack.postgres.url("postgres"))))
         url = SecretStr(f"postgresql://onlooker:onlooker@127.0.0.1:{stack.port('postgres')}/postgres")
         database = until_end.enter_context(closing(Postgres(url, "pg")))
-        sample = collect_postgres(database, "pg", Replicas("pg"))
+        sample = collect_postgres(database, "pg", ReplicaTracker("pg"))
         cursor.execute("SHOW max_connections")
         assert sample.values[Series("connection_pool_utilization", "pg")] > 10 / int(cursor.fetchone()[0])
         assert ["pg_monitor" in right.remedy for right in sample.missing_rights] == [True]
         cursor.execute("GRANT pg_monitor TO onlooker")
-        assert not collect_postgres(database, "pg", Replicas("pg")).missing_rights
+        assert not collect_postgres(database, "pg", ReplicaTracker("pg")).missing_rights
 
 
 @pytest.mark.slow

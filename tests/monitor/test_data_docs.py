@@ -21,7 +21,7 @@ from tiering.lifecycle import results
 from tiering.model.text import lines
 from tiering.monitor.docs import DataDocs
 from tiering.monitor.polling import Poller
-from tiering.monitor.web import Server
+from tiering.monitor.web import MonitorServer
 from tiering.stores.ledger.schema import install_ledger
 from tiering.stores.postgres.connection import Postgres
 
@@ -96,7 +96,7 @@ def served(ledger, policy_file, login="me:secret"):
             with refused:
                 return refused.code, refused.headers, refused.read().decode()
 
-    with Server("127.0.0.1:0", Poller([]), login and SecretStr(login), DataDocs(ledger, policy_file)) as server:
+    with MonitorServer("127.0.0.1:0", Poller([]), login and SecretStr(login), DataDocs(ledger, policy_file)) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield get

@@ -14,13 +14,13 @@ from tests.lifecycle.world import POLICIES, open_world
 from tests.wait import run_program
 from tiering.embedded.ports import choose_port
 from tiering.monitor.doctor import examine
-from tiering.monitor.plan.doctor import Remark, Verdict
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch
 
 
-def remarks(settings: Settings) -> dict[tuple[str, str], Remark]:
+def remarks(settings: Settings) -> dict[tuple[str, str], DoctorRemark]:
     return {(one.server, one.topic): one for one in examine(settings, parse_policies(POLICIES.read_text(), "policies"))}
 
 
@@ -34,7 +34,7 @@ def test_embedded_servers_are_healthy_and_left_unchanged(fresh_settings: Setting
 
         before, found = everything(), remarks(settings)
         assert everything() == before
-    limited = [place for place, one in found.items() if one.verdict is not Verdict.OK]
+    limited = [place for place, one in found.items() if one.verdict is not DoctorVerdict.OK]
     assert limited == [(f"s3/{settings.backup_bucket}", "disk")], "only that backups share the disk of the data"
     assert {"postgresql/main", "mongodb/main", "redis/main", f"s3/{settings.lake_bucket}", "hot.market_bars"} <= {
         server for server, _ in found
@@ -48,19 +48,19 @@ def test_failing_servers_are_reported_and_the_others_are_still_checked(fresh_set
     with open_world(fresh_settings) as world, world.stores.hot.transaction("refer", "notes") as connection:
         execute(connection, "CREATE TABLE hot.index_bars_own PARTITION OF hot.index_bars DEFAULT")
     found = remarks(settings)
-    assert found["redis/main", "answer"].verdict is Verdict.PROBLEM
+    assert found["redis/main", "answer"].verdict is DoctorVerdict.PROBLEM
     assert found["s3/not-there", "lake"].text == "there is no such bucket"
     assert "hot.index_bars_own" in found["hot.index_bars", "table"].text
-    assert found["hot.market_bars", "table"].verdict is Verdict.OK
+    assert found["hot.market_bars", "table"].verdict is DoctorVerdict.OK
 
 
 def test_missing_programs_are_a_limit_with_the_command_that_installs_them(fresh_settings, tmp_path, monkeypatch):
     monkeypatch.setenv("TIERING_SERVERS_DIR", str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))
     found = remarks(fresh_settings)
-    assert found["mongodb/main", "programs"].verdict is Verdict.LIMIT
+    assert found["mongodb/main", "programs"].verdict is DoctorVerdict.LIMIT
     assert "tiering servers install" in found["mongodb/main", "programs"].remedy
-    assert found["postgresql/main", "moves"].verdict is Verdict.OK
+    assert found["postgresql/main", "moves"].verdict is DoctorVerdict.OK
     assert not list(tmp_path.iterdir())
 
 

@@ -34,7 +34,7 @@ from tiering.monitor.api import open_targets
 from tiering.monitor.liveness import check_monitor
 from tiering.monitor.polling import Poller
 from tiering.monitor.stores.silences import list_silences, silence
-from tiering.monitor.web import Server
+from tiering.monitor.web import MonitorServer
 from tiering.recovery.evidence import keep, signers_of
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres, execute
@@ -213,7 +213,7 @@ def test_page_requires_the_login_and_a_loopback_host(settings: Settings) -> None
 
     with poller_of(settings) as poller:
         poller.poll()
-        with Server("127.0.0.1:0", poller, SecretStr("me:secret")) as server:
+        with MonitorServer("127.0.0.1:0", poller, SecretStr("me:secret")) as server:
             import threading
 
             threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -227,7 +227,7 @@ def test_page_requires_the_login_and_a_loopback_host(settings: Settings) -> None
             assert families["tiering_connection_pool_utilization"].samples[0].value > 0
             assert sum(len(one.samples) for one in families.values()) < 100
             with pytest.raises(errors.SettingsError, match="in use"):
-                Server(f"127.0.0.1:{server.server_port}", poller, None)
+                MonitorServer(f"127.0.0.1:{server.server_port}", poller, None)
             address = f"http://127.0.0.1:{server.server_port}"
             assert check_monitor(address, SecretStr("me:secret")) == ""
             assert "401" in check_monitor(address, None)
@@ -236,7 +236,7 @@ def test_page_requires_the_login_and_a_loopback_host(settings: Settings) -> None
             server.shutdown()
         assert "is unreachable" in check_monitor(address, SecretStr("me:secret"))
     with pytest.raises(errors.SettingsError, match="invalid address"):
-        Server("here", poller, None)
+        MonitorServer("here", poller, None)
 
 
 @pytest.mark.slow

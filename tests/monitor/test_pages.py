@@ -27,13 +27,13 @@ from tiering.context import load_policies
 from tiering.model.backup import BackupKind, StoreName
 from tiering.model.text import one_line
 from tiering.model.watched import Series
-from tiering.monitor.pages.site import RANGES, Site
-from tiering.monitor.pages.sources import Cached, Sources
+from tiering.monitor.pages.site import RANGES, MonitorSite
+from tiering.monitor.pages.sources import CachedCollection, PageSources
 from tiering.monitor.plan.alerts import ALERTS, AlertState
 from tiering.monitor.plan.groups import GROUPS
 from tiering.monitor.plan.metrics import METRICS
 from tiering.monitor.polling import Poller
-from tiering.monitor.web import Server
+from tiering.monitor.web import MonitorServer
 from tiering.recovery.evidence import keep, signers_of
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import execute
@@ -82,12 +82,12 @@ def visit(request):
 @contextmanager
 def site_of(settings):
     with open_stores(settings, load_policies(settings.policies)) as stores:
-        yield Site(Poller([]), Sources(settings, stores, is_reused=False), "http://127.0.0.1:1", 600), stores
+        yield MonitorSite(Poller([]), PageSources(settings, stores, is_reused=False), "http://127.0.0.1:1", 600), stores
 
 
 @contextmanager
 def serving(site):
-    with Server("127.0.0.1:0", site.poller, None, site=site) as server:
+    with MonitorServer("127.0.0.1:0", site.poller, None, site=site) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}"
         server.shutdown()
@@ -192,15 +192,15 @@ def test_new_installation_says_what_to_do(fresh_settings):
 
 def test_hung_collection_blocks_no_request_and_runs_once():
     released, calls = threading.Event(), []
-    cached = Cached(lambda now: calls.append(now) or released.wait())
+    cached = CachedCollection(lambda now: calls.append(now) or released.wait())
     assert all(cached.refresh().wait(0).is_refreshing for _ in range(3))
     released.set()
     assert (cached.wait(time.monotonic() + 600).value, len(calls)) == (True, 1)
-    assert "All is well" not in read(Site(Poller([]))), "nothing is known yet"
+    assert "All is well" not in read(MonitorSite(Poller([]))), "nothing is known yet"
 
 
 def test_every_metric_has_one_chart_and_every_alert_is_shown():
-    site = Site(poller := Poller([]))
+    site = MonitorSite(poller := Poller([]))
     assert "No data from any store for: cache hit ratio" in read(site, "/stores/redis")
     for at in (0, 15, 300, 315):
         values = {Series(one.name, one.of and "postgresql/main"): at * n**3 / 7 for n, one in enumerate(METRICS)}

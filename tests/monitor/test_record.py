@@ -7,8 +7,8 @@ import pytest
 
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import GAP_SECONDS, evaluate
-from tiering.monitor.plan.history import DAY_SECONDS, History
-from tiering.monitor.plan.notices import Sent
+from tiering.monitor.plan.history import DAY_SECONDS, PollHistory
+from tiering.monitor.plan.notices import SentNotifications
 from tiering.monitor.record import load, save
 
 FULL = ("StorageFills", "/data 盘")
@@ -18,20 +18,20 @@ NOW = 2_000_000.0
 @pytest.fixture
 def file(tmp_path):
     """A saved state: 25 hours of polls with gaps, and one alert that was notified."""
-    dice, history, states = random.Random(3), History(polls_max=8000), {}
+    dice, history, states = random.Random(3), PollHistory(polls_max=8000), {}
     for number in range(6000):
         at = NOW - (5999 - number) * 15.0
         values = {Series("storage_utilization", FULL[1]): 0.9} | ({Series("late_runs"): 2.0} if number % 7 else {})
         history.add(at, {series: value + dice.random() / 100 for series, value in values.items()})
         states = evaluate(states, values, at)
-    save(tmp_path / "day.npz", history, states, Sent({FULL: NOW - 60, ("NoLongerThere", ""): 1.0}))
+    save(tmp_path / "day.npz", history, states, SentNotifications({FULL: NOW - 60, ("NoLongerThere", ""): 1.0}))
     return tmp_path / "day.npz", history, states
 
 
 def test_last_day_is_restored(file):
     path, before, states = file
-    after = History()
-    assert load(path, after, NOW + 30) == (states, Sent({FULL: NOW - 60}))
+    after = PollHistory()
+    assert load(path, after, NOW + 30) == (states, SentNotifications({FULL: NOW - 60}))
     assert states[FULL].is_firing
     for series in before:
         assert after.since(series, 0) == before.since(series, NOW + 30 - DAY_SECONDS)
@@ -41,7 +41,7 @@ def test_last_day_is_restored(file):
 
 
 def test_alert_state_is_dropped_after_a_long_pause(file):
-    assert load(file[0], History(), NOW + GAP_SECONDS + 1)[0] == {}
+    assert load(file[0], PollHistory(), NOW + GAP_SECONDS + 1)[0] == {}
 
 
 def test_unreadable_file_is_ignored(file):
@@ -52,9 +52,9 @@ def test_unreadable_file_is_ignored(file):
         for _ in range(dice.randrange(4) if torn else 0):
             torn[dice.randrange(min(len(torn), 2000))] = dice.randrange(256)
         path.write_bytes(torn)
-        history = History()
-        assert load(path, history, NOW) == ({}, Sent())
+        history = PollHistory()
+        assert load(path, history, NOW) == ({}, SentNotifications())
         assert len(history) == 0
     path.unlink()
-    assert load(path, History(), NOW) == ({}, Sent())
-    save(path / "no" / "such" / "place", History(), {}, Sent())
+    assert load(path, PollHistory(), NOW) == ({}, SentNotifications())
+    save(path / "no" / "such" / "place", PollHistory(), {}, SentNotifications())

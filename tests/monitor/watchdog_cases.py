@@ -22,7 +22,7 @@ from tiering.backup import lease
 from tiering.backup.stores.postgres.base_backup import base_backup
 from tiering.embedded import Stack
 from tiering.errors import NoProgress
-from tiering.monitor.watchdog import Watchdog
+from tiering.monitor.watchdog import ProgressWatchdog
 from tiering.regions.stores.witness import PlainRecords
 from tiering.stores.lake.catalog import open_catalog
 from tiering.stores.objects.backups import backup_objects
@@ -33,7 +33,7 @@ LONG = 4 * LIMIT
 
 
 def step(limit=LIMIT, give_up=lambda error, steps: None):
-    return Watchdog("a-flow", limit, give_up).step("1", "a step")
+    return ProgressWatchdog("a-flow", limit, give_up).step("1", "a step")
 
 
 def ask(database, statement):
@@ -56,7 +56,7 @@ def proxied(url):
 
 
 def test_a_lock_that_is_never_released_stops_the_run_and_frees_its_own_locks(database):
-    watchdog = Watchdog("a-flow", LIMIT, lambda error, steps: None)
+    watchdog = ProgressWatchdog("a-flow", LIMIT, lambda error, steps: None)
     with database.transaction("hold", "a lock") as holder:
         lock_name(holder, "theirs")
         waiting = database.transaction("wait for", "a lock")
@@ -177,7 +177,7 @@ def test_work_of_the_process_and_of_its_children_is_progress():
 
 
 def test_time_between_steps_does_not_count():
-    watchdog = Watchdog("a-flow", 0.1, lambda error, steps: None)
+    watchdog = ProgressWatchdog("a-flow", 0.1, lambda error, steps: None)
     for key in "12":
         with watchdog.step(key, "an attempt"):
             pass

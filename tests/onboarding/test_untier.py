@@ -8,7 +8,7 @@ from tests.together.installation import NOW
 from tiering import errors
 from tiering.context import opened
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import Transition
 
 TO_COLD = ("hot-to-warm", "warm-to-cold")
@@ -94,7 +94,7 @@ def test_an_open_move_is_given_up_and_an_earlier_plan_is_refused(either):
     with either.entered(), opened() as stores:
         plan = lifecycle.plan_dataset(stores, stores.policies.dataset("events"), NOW, [Transition.HOT_TO_WARM])
         lifecycle.run_moves(
-            stores, lifecycle.begin_moves(stores, plan), NOW, "test", [Step.SEAL, Step.CHECK, Step.COPY]
+            stores, lifecycle.begin_moves(stores, plan), NOW, "test", [MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY]
         )
         assert either.count("events") == 1
         either.ok("untier", "events")

@@ -12,13 +12,13 @@ from tests.lifecycle.world import POLICIES
 from tests.originals.tiers import NOW, cool
 from tiering import errors
 from tiering.erasure.api import erase
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.model import Tier
-from tiering.originals.plan import Layout, pack_refs, unpack_refs
+from tiering.originals.plan import CollectionLayout, pack_refs, unpack_refs
 from tiering.originals.store import Originals
 from tiering.policy.parser import parse_policies
 
-LAYOUT = Layout(("symbol", "code"), "day", ("author.id",))
+LAYOUT = CollectionLayout(("symbol", "code"), "day", ("author.id",))
 
 
 def document(identity: Any, **values: Any) -> bytes:
@@ -54,7 +54,7 @@ def test_an_erased_person_is_neither_recalled_nor_kept_again(store: Originals) -
     given = [document(name, author={"id": name}) for name in ("user-4711", "user-4712")]
     refs = [one.ref for one in store.keep("db.posts", LAYOUT, given, NOW)]
     cool(store.stores)
-    assert erase(store.stores, Person("user-4711"), "request 1", "test", NOW)["complete"]
+    assert erase(store.stores, DataSubject("user-4711"), "request 1", "test", NOW)["complete"]
     assert [one.document for one in store.fetch("db.posts", refs, NOW)] == given[1:]
     assert [one.document for one in store.keep("db.posts", LAYOUT, given, NOW)] == given[1:]
 

@@ -12,7 +12,7 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition
 from tiering.policy.spans import add
@@ -48,7 +48,7 @@ def test_result_is_the_same_in_every_tier_and_state(world: World) -> None:
 
     plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW)
     for move_id in lifecycle.begin_moves(world.stores, plan):
-        for step in Step:
+        for step in MoveStep:
             lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
             assert select(world, COUNTS) == expected, step
     assert select(world, "SELECT * FROM market_bars ORDER BY ALL") == everything
@@ -78,7 +78,7 @@ def test_late_row_wins_before_and_after_its_merge(world: World, days: int) -> No
     plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW, [Transition.MERGE])
     assert select(world, corrected) == [{"volume": 7777, "close": Decimal("1.50000000")}]
     (move_id,) = lifecycle.begin_moves(world.stores, plan)
-    for step in Step:
+    for step in MoveStep:
         lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
         assert select(world, corrected) == [{"volume": 7777, "close": Decimal("1.50000000")}], step
         found = select(world, COUNTS)[0]

@@ -14,10 +14,10 @@ from pydantic import SecretStr
 from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.postgres import Postgres as Server
+from tiering.embedded.postgres import EmbeddedPostgres as Server
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.query.api import query
 from tiering.query.replicas import last_end, with_replica
 from tiering.settings import Settings
@@ -98,7 +98,7 @@ def test_replica_serves_queries_in_every_state_of_a_move(world: World, caplog: p
     wait_until(lambda: uses_replica(world.stores), "it has caught up")
     plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW)
     for move_id in lifecycle.begin_moves(world.stores, plan):
-        for step in Step:
+        for step in MoveStep:
             lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
             assert rows(world) == expected, step
     assert "falling back to the primary" not in caplog.text
@@ -129,7 +129,7 @@ def test_unit_that_moves_after_the_replica_is_chosen_appears_once(world: World, 
     with closing(near.hot), paused(replica):
         plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW)
         for move_id in lifecycle.begin_moves(world.stores, plan):
-            for step in Step:
+            for step in MoveStep:
                 lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
                 assert query(near, EVERYTHING).to_pylist() == expected, step
         with near.hot.transaction("inspect", "replica", read_only=True) as connection:

@@ -21,8 +21,8 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo import oplog
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.postgres import take as backup_postgres
-from tiering.backup.postgres.wal.stream import Receiver
-from tiering.backup.postgres.wal.watch import Watch
+from tiering.backup.postgres.wal.stream import WalReceiver
+from tiering.backup.postgres.wal.watch import ArchiveWatch
 from tiering.backup.redis import take as backup_redis
 from tiering.backup.vault.opening import vault_of
 from tiering.embedded import Stack
@@ -33,7 +33,7 @@ from tiering.model.backup import BackupKind, StoreName
 from tiering.policy.parser import parse_policies
 from tiering.recovery import api, baseline
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
-from tiering.recovery.run import Kit
+from tiering.recovery.run import DrillKit
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.opening import Stores, open_stores
 
@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 POLICIES = Path(__file__).parents[2] / "deployments" / "policies.yaml"
 KEY = base64.b64encode(bytes(range(32))).decode()
 DATASETS = ("market_bars", "news", "social_sentiment", "analysis_sessions", "analysis_results", "research_reports")
-SMALL = seed.Scale(symbols=3, days=2, seed=7)
+SMALL = seed.SeedScale(symbols=3, days=2, seed=7)
 
 
 @dataclass
@@ -56,11 +56,11 @@ class DrillWorld:
     catalogue: Catalogue
     problems: list[str] = field(default_factory=list)
 
-    def kit(self) -> Kit:
+    def kit(self) -> DrillKit:
         """Open the kit from bucket and key alone."""
         return self.kit_of(self.recovery)
 
-    def kit_of(self, settings: RecoverySettings) -> Kit:
+    def kit_of(self, settings: RecoverySettings) -> DrillKit:
         """Open the kit of another bucket."""
         return api.kit_of(settings)
 
@@ -90,7 +90,7 @@ class DrillWorld:
 
 
 @contextmanager
-def open_drill_world(stack: Stack, scale: seed.Scale = SMALL) -> Iterator[DrillWorld]:
+def open_drill_world(stack: Stack, scale: seed.SeedScale = SMALL) -> Iterator[DrillWorld]:
     """Install and seed, and run the heartbeat writer and the archivers until exit."""
     files = stack.directory / "application"
     _write_files(files)
@@ -109,7 +109,7 @@ def open_drill_world(stack: Stack, scale: seed.Scale = SMALL) -> Iterator[DrillW
         yield world
 
 
-def _fill(stores: Stores, scale: seed.Scale) -> None:
+def _fill(stores: Stores, scale: seed.SeedScale) -> None:
     now = _now()
     install.install_tables(stores)
     for name in DATASETS:
@@ -163,11 +163,11 @@ def _archiving(world: DrillWorld) -> Iterator[None]:
             on_trouble=lambda exc: world.problems.append(str(exc)),
         )
 
-    receiver = Receiver(world.catalogue, world.settings.hot_pg_url, "main", report=world.problems.append)
+    receiver = WalReceiver(world.catalogue, world.settings.hot_pg_url, "main", report=world.problems.append)
     threads = [threading.Thread(target=archive_mongo, daemon=True)]
     threads.append(threading.Thread(target=receiver.run, args=(stop,), daemon=True))
     # As `tiering stream postgresql` does: without its merges a restore would fetch thousands of small objects.
-    watch = Watch(world.catalogue, world.settings.hot_pg_url, "main", report=log.info)
+    watch = ArchiveWatch(world.catalogue, world.settings.hot_pg_url, "main", report=log.info)
     threads.append(threading.Thread(target=watch.run, args=(stop,), daemon=True))
     for thread in threads:
         thread.start()

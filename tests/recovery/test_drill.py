@@ -20,7 +20,7 @@ from tests.faults.recovery.drill_defects import DEFECTS, Defect
 from tests.faults.recovery.drills import check_planted, run_planted
 from tests.recovery.drill_world import KEY, POLICIES, DrillWorld, open_drill_world
 from tests.wait import wait_until
-from tiering.backup.interface import Restored
+from tiering.backup.interface import RestoredStore
 from tiering.embedded import Stack
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Incident, Pick, ProbeQuery
@@ -93,7 +93,7 @@ def test_corruption_is_located_and_the_last_good_point_is_restored(world: DrillW
     wait_until(lambda: postgres.window().ends > corrupted_by, what="the bucket has the corruption")
     opened: list[int] = []
 
-    def is_good(restored: Restored) -> bool:
+    def is_good(restored: RestoredStore) -> bool:
         url = restored.url.get_secret_value() + "trading"
         database = Postgres(type(restored.url)(url), "restored")
         try:
@@ -134,7 +134,9 @@ def test_drill_without_backups_reports_them_missing(world: DrillWorld) -> None:
 
 @pytest.mark.slow
 def test_the_shipped_probes_answer_as_the_data_says(world: DrillWorld) -> None:
-    copies = {StoreName.REDIS: Restored(StoreName.REDIS, "main", datetime.now(UTC), world.settings.redis_url, None, "")}
+    copies = {
+        StoreName.REDIS: RestoredStore(StoreName.REDIS, "main", datetime.now(UTC), world.settings.redis_url, None, "")
+    }
     platform = RestoredPlatform(world.stores, copies, timedelta(minutes=10))
     probes = [one for tier in world.kit().objectives.tiers for one in tier.probes if one.query]
     found = {probe.name: run_probe(platform, probe) for probe in probes}

@@ -16,9 +16,9 @@ from pydantic import SecretStr
 from tests.stores.objects.directory import DirectoryObjects
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.errors import AlreadyExists, CorruptCopy
-from tiering.recovery.evidence import Signer, history, keep, verify
+from tiering.recovery.evidence import EvidenceSigner, history, keep, verify
 
-SIGNER = Signer.of(bytes(range(32)))
+SIGNER = EvidenceSigner.of(bytes(range(32)))
 REPORT = {"drill_id": "20261123T080000Z-tier1-complete_outage", "passed": False, "rto_s": 41.2, "Ümlaut": "–"}
 
 
@@ -38,7 +38,7 @@ def test_evidence_verifies_from_file_and_vault(vault: Vault, tmp_path: Path) -> 
 
 
 def test_untrusted_key_in_the_record_is_rejected(vault: Vault) -> None:
-    forger = Signer.of(secrets.token_bytes(32))
+    forger = EvidenceSigner.of(secrets.token_bytes(32))
     forged = json.dumps(forger.sign(REPORT | {"passed": True})).encode()
     with pytest.raises(CorruptCopy, match="not among the trusted"):
         verify(forged, [SIGNER.public])

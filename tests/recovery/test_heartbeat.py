@@ -14,9 +14,9 @@ from tiering import errors
 from tiering.backup.plan.heartbeat import common_beat, first_beat, next_beat, validate_chain
 from tiering.embedded import Stack
 from tiering.model.recovery import Beat, ChainVerdict
-from tiering.recovery.heartbeat import Claim, HeartbeatWriter
+from tiering.recovery.heartbeat import HeartbeatLock, HeartbeatWriter
 from tiering.settings import Settings
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres, execute
 from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats, PostgresBeats, RedisBeats
@@ -38,7 +38,7 @@ def ledgers(fresh_settings: Settings, redis_url: SecretStr) -> list[BeatLedger]:
         redis._connected().unlink(key)
     return [
         PostgresBeats("postgresql/main", Postgres(s.hot_pg_url, "hot PostgreSQL")),
-        MongoBeats("mongodb/main", Documents(s.hot_mongo_url, "hot MongoDB")),
+        MongoBeats("mongodb/main", MongoDatabase(s.hot_mongo_url, "hot MongoDB")),
         redis,
         ObjectBeats("application_data/main", objects, every=timedelta(seconds=3)),
     ]
@@ -73,17 +73,17 @@ def test_second_service_is_refused_even_after_the_first_lost_its_connection(
     fresh_settings: Settings,
 ) -> None:
     first, second = (Postgres(fresh_settings.hot_pg_url, "hot PostgreSQL") for _ in range(2))
-    with Claim(first) as claim:
+    with HeartbeatLock(first) as claim:
         for _ in range(2):
             with pytest.raises(errors.LeaseHeld, match="make status"):
-                Claim(second).renew()
+                HeartbeatLock(second).renew()
             with second.transaction("cut off", "the first") as connection:
                 statement = """SELECT pg_terminate_backend(pid, 10000) FROM pg_locks
                                WHERE locktype = 'advisory' AND pid <> pg_backend_pid()
                                  AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
                 assert execute(connection, statement) == 1
             claim.renew()
-    with Claim(second):
+    with HeartbeatLock(second):
         pass
     first.close()
     second.close()
@@ -162,7 +162,7 @@ def test_unreachable_store_delays_no_other_and_catches_up(stack: Stack) -> None:
 
     assert settings.hot_mongo_url is not None
     table = PostgresBeats("postgresql/main", Postgres(settings.hot_pg_url, "hot PostgreSQL"))
-    other = MongoBeats("mongodb/main", Documents(settings.hot_mongo_url, "hot MongoDB"))
+    other = MongoBeats("mongodb/main", MongoDatabase(settings.hot_mongo_url, "hot MongoDB"))
     with HeartbeatWriter([table, Fragile(other)], new_chain=True) as writer:  # type: ignore[list-item]
         wait_until(beaten(writer, 2))
         gone.set()

@@ -16,11 +16,11 @@ import pytest
 from tests.seeds import choose_seed
 from tiering import errors
 from tiering.model.regions import FENCED, Copy, Picture, Region, RegionPolicy, Role
-from tiering.regions.abort import Abort
+from tiering.regions.abort import FailoverAbort
 from tiering.regions.candidate import Candidate
 from tiering.regions.failover import Failover
 from tiering.regions.lease import RegionLease
-from tiering.regions.switchover import Incumbent
+from tiering.regions.switchover import IncumbentRegion
 from tiering.stores.operators.port import NotPromoted
 from tiering.stores.ports import ObjectStat
 
@@ -138,11 +138,11 @@ class World:
         return Failover(POLICY, "west", self.status, self.lease, lambda _: None, lambda *_: None)
 
     def switch(self):
-        one, incumbent = self.failover(), Incumbent({STORE: self.block_writes}, {}, {})
+        one, incumbent = self.failover(), IncumbentRegion({STORE: self.block_writes}, {}, {})
         one.run(one.plan(), Candidate({STORE: self.promote}, []), "Ada", NOW, incumbent)
 
     def abort(self):
-        plan = (abort := Abort(self.failover())).plan()
+        plan = (abort := FailoverAbort(self.failover())).plan()
         abort.run(plan, [self], "Grace", plan.phrase, NOW)
 
 

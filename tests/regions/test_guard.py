@@ -21,7 +21,7 @@ from tests.stores.objects.directory import DirectoryObjects
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
-from tiering.regions.guard import Guard, GuardConfig, Watchdog
+from tiering.regions.guard import FencingWatchdog, GuardConfig, LeaseGuard
 from tiering.regions.lease import RegionLease
 from tiering.regions.stores.fence import PostgresFence
 from tiering.regions.stores.witness import PlainRecords
@@ -68,8 +68,8 @@ def state(directory: Path, region: str = EAST) -> str:
 
 def _be_guard(directory: Path) -> None:
     config = config_of(directory)
-    watchdog = Watchdog(config)
-    Guard(config, watchdog.set_deadline).run(threading.Event())
+    watchdog = FencingWatchdog(config)
+    LeaseGuard(config, watchdog.set_deadline).run(threading.Event())
 
 
 def start_guard(directory: Path) -> multiprocessing.process.BaseProcess:
@@ -138,7 +138,7 @@ def test_region_of_a_killed_guard_is_fenced_unless_another_guard_runs(tmp_path: 
 def test_primary_continues_without_the_witness_while_other_regions_accept_renewals(tmp_path: Path) -> None:
     deadlines: list[float] = []
     config = config_of(tmp_path, fence_after=0.0)
-    guard = Guard(config, deadlines.append)
+    guard = LeaseGuard(config, deadlines.append)
     guard.check()
     assert (guard.state, state(tmp_path)) == ("primary", OPEN)
 
@@ -167,7 +167,7 @@ def test_primary_continues_without_the_witness_while_other_regions_accept_renewa
     guard.check()
     assert (guard.state, state(tmp_path)) == ("not the primary", SHUT)
     assert config.lease.take(WEST, NOW).epoch == 2, "confirmed fencing makes waiting for the TTL unnecessary"
-    late = Guard(config_of(tmp_path), deadlines.append)
+    late = LeaseGuard(config_of(tmp_path), deadlines.append)
     late.check()
     assert late.state == "not the primary", "a guard that restarts in the old region stays fenced"
 
@@ -181,7 +181,7 @@ def test_guard_paused_after_a_renewal_does_not_unfence(tmp_path: Path) -> None:
 
     config = config_of(tmp_path)
     lease = PausedAfterRenewal(config.lease.witness, config.lease.buckets)
-    guard = Guard(replace(config, lease=lease), lambda until: None)
+    guard = LeaseGuard(replace(config, lease=lease), lambda until: None)
     config.fence()
     guard.check()
     assert state(tmp_path) == SHUT
@@ -189,7 +189,7 @@ def test_guard_paused_after_a_renewal_does_not_unfence(tmp_path: Path) -> None:
 
 def test_watchdog_is_armed_before_unfencing_and_disarmed_after_fencing(tmp_path: Path) -> None:
     config, fences = config_of(tmp_path), []
-    guard = Guard(config, lambda until: fences.append(state(tmp_path)))
+    guard = LeaseGuard(config, lambda until: fences.append(state(tmp_path)))
     config.fence()
     guard.check()
     assert state(tmp_path) == OPEN

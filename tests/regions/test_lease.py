@@ -19,7 +19,7 @@ from tiering.backup.lease import take as take_backup_lease
 from tiering.regions.lease import RegionLease, Tenure
 from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import Settings
-from tiering.stores.epochs import CLOSED, HELD, Records
+from tiering.stores.epochs import CLOSED, HELD, RecordStore
 from tiering.stores.objects.s3 import S3Objects
 
 NOW = datetime(2026, 12, 21, 2, tzinfo=UTC)
@@ -43,7 +43,7 @@ def witness(fresh_settings: Settings) -> Iterator[tuple[FaultyProxy, PlainRecord
     proxy.close()
 
 
-def away(tmp_path: Path) -> Records:
+def away(tmp_path: Path) -> RecordStore:
     """Return an unreachable bucket: a file takes the place of its directory."""
     (tmp_path / "away").write_text("")
     return PlainRecords(DirectoryObjects(tmp_path / "away"))

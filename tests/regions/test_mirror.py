@@ -17,11 +17,11 @@ from pydantic import SecretStr
 
 from tests.stores.faulty_proxy import Fault, FaultyProxy
 from tests.wait import wait_until
-from tiering.regions.buckets import Pair, why_unmirrored
-from tiering.regions.mirror import Mirror, mirrors_of
+from tiering.regions.buckets import BucketPair, why_unmirrored
+from tiering.regions.mirror import BucketMirror, mirrors_of
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.objects.directory import BackupDirectory
-from tiering.stores.objects.inventory import Difference, Kind, paired
+from tiering.stores.objects.inventory import DifferenceKind, MirrorDifference, paired
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStat
 
@@ -31,14 +31,14 @@ DAY = timedelta(days=1)
 
 
 @pytest.fixture
-def pair(fresh_settings: Settings) -> Pair:
+def pair(fresh_settings: Settings) -> BucketPair:
     """A source and a target bucket with different names."""
     keys = fresh_settings.s3_access_key, fresh_settings.s3_secret_key
     source, target = (
         S3Objects(fresh_settings.s3_url, name, *keys)
         for name in (fresh_settings.backup_bucket, fresh_settings.lake_bucket)
     )
-    return Pair("backups", "us-west-2", source, target, excluded=("lease/",))
+    return BucketPair("backups", "us-west-2", source, target, excluded=("lease/",))
 
 
 def put(objects: S3Objects, key: str, data: bytes = b"", locked_until: datetime | None = None) -> None:
@@ -46,17 +46,17 @@ def put(objects: S3Objects, key: str, data: bytes = b"", locked_until: datetime 
     objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest(), locked_until=locked_until)
 
 
-def differences(mirror: Mirror, *, read: bool = False) -> dict[str, str]:
+def differences(mirror: BucketMirror, *, read: bool = False) -> dict[str, str]:
     found = [one for one in mirror.compare(ANY_TIME, read=read) if one]
-    assert all(isinstance(one, Difference) for one in found)
+    assert all(isinstance(one, MirrorDifference) for one in found)
     return {one.key: str(one.kind) for one in found}
 
 
-def test_high_water_mark_is_copied_only_after_the_objects_before_it(pair: Pair) -> None:
+def test_high_water_mark_is_copied_only_after_the_objects_before_it(pair: BucketPair) -> None:
     damaged = {"Key": "lake/news/1", "Body": b"x", "Metadata": {"sha256": "0" * 64}}
     pair.source._client.put_object(Bucket=pair.source.bucket, **damaged)
     put(pair.source, "_marks/1")
-    mirror = Mirror(pair, DAY, None)
+    mirror = BucketMirror(pair, DAY, None)
     due = mirror.step(time.time())
     put(pair.source, "_marks/2")
     mirror.step(due)
@@ -67,12 +67,12 @@ def test_high_water_mark_is_copied_only_after_the_objects_before_it(pair: Pair) 
     assert [stat.key for stat in pair.target.list()] == ["_marks/1", "_marks/2", "lake/news/1"]
 
 
-def test_backup_directory_is_mirrored_to_a_bucket(pair: Pair, tmp_path) -> None:
+def test_backup_directory_is_mirrored_to_a_bucket(pair: BucketPair, tmp_path) -> None:
     source = BackupDirectory(tmp_path)
     source.initialize()
     put(source, "log/a/1")
     put(source, "log/a/2")
-    mirror = Mirror(Pair("backups", "us-west-2", source, pair.target), timedelta(0), None)
+    mirror = BucketMirror(BucketPair("backups", "us-west-2", source, pair.target), timedelta(0), None)
     mirror.catch_up()
     source.set_modified_at("log/a/2", datetime.now(UTC) + DAY)  # the file server's clock is ahead
     source.delete(["log/a/1"])
@@ -111,7 +111,7 @@ def test_regions_may_share_backups_only_at_a_separate_endpoint(tmp_path) -> None
     assert "does not exist" in why_unmirrored("backups", east, west)
 
 
-def test_objects_are_copied_and_corrupt_or_missing_ones_are_reported(pair: Pair) -> None:
+def test_objects_are_copied_and_corrupt_or_missing_ones_are_reported(pair: BucketPair) -> None:
     keys = [
         "log/a/1",
         "log/a-b/1",
@@ -124,8 +124,8 @@ def test_objects_are_copied_and_corrupt_or_missing_ones_are_reported(pair: Pair)
         put(pair.source, key)
     put(pair.source, "lease/postgresql/main/0000000001/held")
     pair.source._client.put_object(Bucket=pair.source.bucket, Key="page", Body=b"<p>", ContentType="text/html")
-    mirror = Mirror(pair, DAY, None)
-    assert set(differences(mirror).values()) == {Kind.MISSING}
+    mirror = BucketMirror(pair, DAY, None)
+    assert set(differences(mirror).values()) == {DifferenceKind.MISSING}
     mirror.catch_up()
     assert (mirror.done.copied, mirror.done.failed) == (len(keys) + 1, 0)
     assert sorted(stat.key for stat in pair.target.list()) == sorted([*keys, "page"])
@@ -136,12 +136,12 @@ def test_objects_are_copied_and_corrupt_or_missing_ones_are_reported(pair: Pair)
 
     pair.target.delete(["many/007", "many/008"])
     put(pair.target, "many/008", b"many/009")
-    assert differences(Mirror(pair, DAY, None)) == {"many/007": "missing", "many/008": "differs"}
+    assert differences(BucketMirror(pair, DAY, None)) == {"many/007": "missing", "many/008": "differs"}
 
 
-def test_appended_objects_are_copied_without_a_full_listing(pair: Pair) -> None:
+def test_appended_objects_are_copied_without_a_full_listing(pair: BucketPair) -> None:
     put(pair.source, "log/1/0001")
-    mirror = Mirror(pair, DAY, None, interval_seconds=1800)
+    mirror = BucketMirror(pair, DAY, None, interval_seconds=1800)
     due = mirror.step(time.time())
     for number in (2, 4, 3):  # parallel uploads finish in any order
         put(pair.source, f"log/1/{number:04}")
@@ -151,14 +151,14 @@ def test_appended_objects_are_copied_without_a_full_listing(pair: Pair) -> None:
 
 
 @pytest.mark.slow
-def test_deletion_waits_for_the_undo_window_and_is_cancelled_by_a_restore(pair: Pair) -> None:
+def test_deletion_waits_for_the_undo_window_and_is_cancelled_by_a_restore(pair: BucketPair) -> None:
     for key in ("a", "b", "c"):
         put(pair.source, key)
-    patient, at_once = Mirror(pair, DAY, None), Mirror(pair, timedelta(0), None)
+    patient, at_once = BucketMirror(pair, DAY, None), BucketMirror(pair, timedelta(0), None)
     patient.catch_up()
     pair.source.delete(["a", "b"])
     patient.catch_up()
-    Mirror(pair, DAY, None).catch_up()
+    BucketMirror(pair, DAY, None).catch_up()
     assert [stat.key for stat in pair.target.list() if "/" not in stat.key] == ["a", "b", "c"]
     assert differences(patient) == {}, "a pending deletion is not a difference"
     assert len(list(pair.target.list(".tiering-mirror/"))) == 1, "recorded once, even after a restart"
@@ -167,20 +167,20 @@ def test_deletion_waits_for_the_undo_window_and_is_cancelled_by_a_restore(pair: 
     assert [stat.key for stat in pair.target.list()] == ["b", "c"]
 
 
-def test_objects_that_were_not_mirrored_are_not_deleted(pair: Pair) -> None:
+def test_objects_that_were_not_mirrored_are_not_deleted(pair: BucketPair) -> None:
     """After a failover and failback, the other region has objects that exist nowhere else."""
     put(pair.source, "a/1", b"one")
     put(pair.target, "b/written-there", b"while it was the primary")
-    mirror = Mirror(pair, timedelta(0), None)
+    mirror = BucketMirror(pair, timedelta(0), None)
     for _ in range(3):
         mirror.catch_up()
     assert [stat.key for stat in pair.target.list("b/")] == ["b/written-there"]
 
 
 @pytest.mark.slow
-def test_empty_source_does_not_empty_the_target(pair: Pair) -> None:
+def test_empty_source_does_not_empty_the_target(pair: BucketPair) -> None:
     put(pair.source, "a")
-    mirror = Mirror(pair, timedelta(0), None)
+    mirror = BucketMirror(pair, timedelta(0), None)
     mirror.catch_up()
     pair.source.delete(["a"])
     for _ in range(3):
@@ -189,14 +189,14 @@ def test_empty_source_does_not_empty_the_target(pair: Pair) -> None:
 
 
 @pytest.mark.slow
-def test_object_locks_are_copied_and_overwritten_versions_are_kept(pair: Pair) -> None:
+def test_object_locks_are_copied_and_overwritten_versions_are_kept(pair: BucketPair) -> None:
     source, target = (replace(one, bucket=f"{one.bucket}-locked") for one in (pair.source, pair.target))
     for bucket in (source, target):
         bucket.ensure_bucket(lockable=True)
     until = datetime.now(UTC).replace(microsecond=0) + DAY
     put(source, "locked", locked_until=until)
     put(source, "chart", b"old")
-    mirror = Mirror(replace(pair, source=source, target=target), timedelta(0), None)
+    mirror = BucketMirror(replace(pair, source=source, target=target), timedelta(0), None)
     mirror.catch_up()
     assert target.locked_until("locked") == until
     assert target.locked_until("chart") is None
@@ -212,13 +212,13 @@ def test_object_locks_are_copied_and_overwritten_versions_are_kept(pair: Pair) -
 
 
 @pytest.mark.slow
-def test_cut_link_only_delays_the_mirror(pair: Pair) -> None:
+def test_cut_link_only_delays_the_mirror(pair: BucketPair) -> None:
     proxy = FaultyProxy(pair.target.endpoint_url)
     try:
         keys = [f"many/{number:03}" for number in range(24)]
         for key in keys:
             put(pair.source, key, key.encode() * 1000)
-        cut = Mirror(replace(pair, target=replace(pair.target, endpoint_url=proxy.url)), DAY, None)
+        cut = BucketMirror(replace(pair, target=replace(pair.target, endpoint_url=proxy.url)), DAY, None)
         stop, troubles = threading.Event(), []
         with proxy.fault(Fault("up", after_bytes=40_000, times=12)) as fault:
             worker = threading.Thread(target=cut.run, args=(stop, troubles.append))
@@ -227,12 +227,12 @@ def test_cut_link_only_delays_the_mirror(pair: Pair) -> None:
             stop.set()
             worker.join()
         assert fault.struck
-        assert differences(Mirror(pair, DAY, None), read=True) == {}
+        assert differences(BucketMirror(pair, DAY, None), read=True) == {}
     finally:
         proxy.close()
 
 
-def test_a_region_that_is_not_the_primary_copies_nothing(pair: Pair) -> None:
+def test_a_region_that_is_not_the_primary_copies_nothing(pair: BucketPair) -> None:
     put(pair.source, "a")
     checked, stop = threading.Event(), threading.Event()
 
@@ -240,7 +240,7 @@ def test_a_region_that_is_not_the_primary_copies_nothing(pair: Pair) -> None:
         checked.set()
         return False
 
-    mirror = Mirror(pair, timedelta(0), None, may_run)
+    mirror = BucketMirror(pair, timedelta(0), None, may_run)
     worker = threading.Thread(target=mirror.run, args=(stop, print))
     worker.start()
     wait_until(checked.is_set)

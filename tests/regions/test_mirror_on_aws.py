@@ -18,10 +18,10 @@ from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.stores.http_proxy import Answer, http_proxy
 from tiering import errors
 from tiering.monitor.replication import check_replication
-from tiering.regions.buckets import Pair
+from tiering.regions.buckets import BucketPair
 from tiering.regions.config import read_regions
-from tiering.regions.mirror import Mirror, open_mirror
-from tiering.regions.mirrors import Mirrors
+from tiering.regions.mirror import BucketMirror, open_mirror
+from tiering.regions.mirrors import MirrorService
 from tiering.regions.plan import pace
 from tiering.settings import load_settings
 from tiering.stores.objects.ownership import why_refused
@@ -96,7 +96,7 @@ def test_default_names_of_strangers_get_nothing_and_stop_no_mirror(site, status)
 
     with http_proxy(site.url, answer) as url:
         site.write("north", s3_url=url)
-        Mirrors((reported := []).append).once()
+        MirrorService((reported := []).append).once()
         assert (list(classes(site.west["lake"])), classes(site.default["lake"]), reported) == (["lake/a"], {}, [])
         with open_stores(load_settings(), read_regions(load_settings()).policies) as stores:
             assert list(stores.open_regions()) == ["west"], "nor do they get compliance records"
@@ -107,7 +107,7 @@ def test_default_names_of_strangers_get_nothing_and_stop_no_mirror(site, status)
 def test_file_without_bucket_names_is_still_mirrored(site, may_list):
     with http_proxy(site.url, lambda request: None if may_list or request.path != "/" else Answer(403)) as url:
         site.write("west", s3_url=url)
-        Mirrors((reported := []).append).once()
+        MirrorService((reported := []).append).once()
     assert list(classes(site.default["lake"])) == ["lake/a"]
     assert ("Set TIERING_LAKE_BUCKET" in str(reported)) is not may_list
 
@@ -116,7 +116,7 @@ def test_file_without_bucket_names_is_still_mirrored(site, may_list):
 def test_backup_region_without_a_mirror_is_reported(site):
     with http_proxy(site.url, lambda request: Answer(200, NO_BUCKETS) if request.path == "/" else None) as url:
         site.write("west", {use: site.west[use] for use in ("files", "backup")}, s3_url=url)
-        Mirrors((reported := []).append)
+        MirrorService((reported := []).append)
         assert "no mirror of the lake" in str(reported)
         (remark,) = check_replication(load_settings())
     assert (remark.verdict, remark.remedy) == ("problem", "Set TIERING_LAKE_BUCKET in the region's file.")
@@ -136,11 +136,11 @@ def test_every_request_names_the_expected_owner(site):
 
     with http_proxy(site.url, answer) as url:
         site.write("west", site.west, s3_url=url, s3_owner=OURS)
-        Mirrors(print).once()
+        MirrorService(print).once()
         assert (owners, list(classes(site.west["lake"]))) == ({OURS}, ["lake/a"])
         site.write("west", site.west, s3_url=url, s3_owner="9" * 12)
         with pytest.raises(errors.PolicyError):
-            Mirrors(print)
+            MirrorService(print)
 
 
 @pytest.mark.parametrize("versioned", [False, True])
@@ -148,7 +148,7 @@ def test_storage_classes_are_copied_and_followed(moto, versioned):
     source, target = (bucket(moto, versioned=versioned) for _ in range(2))
     put(source, "a", "GLACIER_IR")
     put(source, "b")
-    mirror = Mirror(Pair("lake", "west", source, target), DAY, None)
+    mirror = BucketMirror(BucketPair("lake", "west", source, target), DAY, None)
     mirror.catch_up()
     assert classes(target) == {"a": "GLACIER_IR", "b": "STANDARD"}
     for key in "ab":
@@ -165,7 +165,7 @@ def test_target_without_storage_classes_gets_the_object(moto):
     put(source, "a", "GLACIER_IR")
     refusal = Answer(400, b"<Error><Code>InvalidStorageClass</Code></Error>")
     with http_proxy(moto.url, lambda request: refusal if "x-amz-storage-class" in request.headers else None) as url:
-        mirror = Mirror(Pair("lake", "west", source, replace(target, endpoint_url=url)), DAY, None)
+        mirror = BucketMirror(BucketPair("lake", "west", source, replace(target, endpoint_url=url)), DAY, None)
         for _ in range(3):
             mirror.catch_up()
     assert (classes(target), mirror.done.failed, len(mirror.done.problems)) == ({"a": "STANDARD"}, 0, 1)
@@ -174,7 +174,7 @@ def test_target_without_storage_classes_gets_the_object(moto):
 def test_archived_object_is_reported_once_and_copied_after_its_restore(moto):
     source, target = bucket(moto), bucket(moto)
     put(source, "a", "DEEP_ARCHIVE")
-    mirror = Mirror(Pair("lake", "west", source, target), DAY, None)
+    mirror = BucketMirror(BucketPair("lake", "west", source, target), DAY, None)
     for _ in range(3):
         mirror.catch_up()
     assert len(mirror.done.problems) == 1
@@ -196,7 +196,7 @@ def test_folders_of_the_lake_are_not_polled(moto):
     source, paths = bucket(moto), []
     put(source, "lake/bars/1")
     with http_proxy(moto.url, lambda request: paths.append(request.path)) as url:
-        Mirror(Pair("lake", "west", replace(source, endpoint_url=url), bucket(moto)), DAY, None).run(
+        BucketMirror(BucketPair("lake", "west", replace(source, endpoint_url=url), bucket(moto)), DAY, None).run(
             FivePauses(), print
         )
     assert paths
@@ -206,7 +206,7 @@ def test_folders_of_the_lake_are_not_polled(moto):
 def test_long_interval_is_the_default_only_on_aws(site):
     here, regions = site.east["lake"], read_regions(load_settings())
     on_aws = replace(here, endpoint_url="https://s3.us-west-2.amazonaws.com")  # no client is created for it
-    delays = [open_mirror(regions, Pair("lake", "west", here, there)).delay_max for there in (here, on_aws)]
+    delays = [open_mirror(regions, BucketPair("lake", "west", here, there)).delay_max for there in (here, on_aws)]
     assert delays == [timedelta(seconds=4), timedelta(hours=1)]
 
 
@@ -263,7 +263,7 @@ def metered(site):
         site.write("west", site.west, s3_url=url)
         site.write("north", s3_url=url)
         read_regions(load_settings()).lease().take("east", datetime.now(UTC))
-        yield meter, {one.pair.name: one for one in Mirrors(print).mirrors if one.pair.region == "west"}
+        yield meter, {one.pair.name: one for one in MirrorService(print).mirrors if one.pair.region == "west"}
 
 
 @pytest.mark.slow
@@ -287,7 +287,7 @@ def test_heartbeats_arrive_before_the_lag_alert_for_under_a_dollar(site, metered
     for key in (old := [f"heartbeat/0{number:02}" for number in range(61)]):
         put(site.east["files"], key)
         meter.written[site.east["files"].bucket, key] = meter.now - 5
-    mirror = Mirror(mirrors["files"].pair, timedelta(minutes=20), None, interval_seconds=pace.BILLED_INTERVAL)
+    mirror = BucketMirror(mirrors["files"].pair, timedelta(minutes=20), None, interval_seconds=pace.BILLED_INTERVAL)
     meter.run([mirror], 1)
     site.east["files"].delete(old[:60])  # as many expire as are written
     costs, delay = meter.run([mirror], HOUR, "files", [(55 + 60 * n, f"heartbeat/1{n:02}") for n in range(60)])

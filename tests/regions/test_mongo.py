@@ -13,8 +13,8 @@ from pymongo.errors import DuplicateKeyError, NotPrimaryError, PyMongoError
 
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.mongo import Mongo
-from tiering.embedded.processes import Command, is_running, spawn, wait_ready
+from tiering.embedded.mongo import EmbeddedMongo
+from tiering.embedded.processes import ServerCommand, is_running, spawn, wait_ready
 from tiering.embedded.regions import RegionStack
 from tiering.model.regions import Role
 from tiering.regions.status import inspect_mongo
@@ -162,7 +162,9 @@ def test_regions_of_an_earlier_release_join_fail_over_and_keep_what_was_not_repl
             assert inspect_mongo("mongodb/main", there).role is Role.PRIMARY
             client.tiering_recovery.follower.update_one({}, {"$set": {"state": "following"}})
             assert "tiering stack up --regions 2" in inspect_mongo("mongodb/main", there).problem
-        follower = spawn(Command("follower", [shutil.which("sleep"), "infinity"], tmp_path / "logs" / "follower.log"))
+        follower = spawn(
+            ServerCommand("follower", [shutil.which("sleep"), "infinity"], tmp_path / "logs" / "follower.log")
+        )
         earlier.state.record_process("follower", follower)
         with MongoClient(east.mongo.url("trading")) as client:
             client.trading.users.create_index("name", unique=True)
@@ -189,7 +191,7 @@ def test_regions_of_an_earlier_release_join_fail_over_and_keep_what_was_not_repl
         west.up()
         back = RegionStack(west, "east", directory=east.directory)
         back.stop("mongo")
-        kept = Mongo(back.state, back.mongo.move_aside().name)
+        kept = EmbeddedMongo(back.state, back.mongo.move_aside().name)
         back.up()
         replicates(west, back, "back")
         assert orders(back.mongo) == {"first", "promoted", "back"}

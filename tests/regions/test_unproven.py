@@ -11,7 +11,7 @@ from tests.lifecycle.world import NOW, days_ago, open_world
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition
 from tiering.policy.spans import add
-from tiering.regions.mirror import Mirror, Pair
+from tiering.regions.mirror import BucketMirror, BucketPair
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
@@ -43,11 +43,13 @@ def test_a_sweep_waits_for_a_mirror_that_lags(fresh_settings: Settings) -> None:
         assert all("another size or hash in us-west-2" in kept[location] for location in superseded)
         mirrored.delete([stores.key(cold.location)])
 
-        Mirror(Pair("lake", "us-west-2", stores.objects, mirrored, ("iceberg/",)), timedelta(days=1), None).catch_up()
+        BucketMirror(
+            BucketPair("lake", "us-west-2", stores.objects, mirrored, ("iceberg/",)), timedelta(days=1), None
+        ).catch_up()
         kept = {one.location: one.reason for one in sweep(stores, later, "test")}
         assert all(".metadata.json is not in us-west-2 yet" in kept[location] for location in superseded)
 
-        Mirror(Pair("lake", "us-west-2", stores.objects, mirrored), timedelta(days=1), None).catch_up()
+        BucketMirror(BucketPair("lake", "us-west-2", stores.objects, mirrored), timedelta(days=1), None).catch_up()
         assert {one.location for one in sweep(stores, later, "test") if "kept" not in one.reason} >= superseded
         assert not stores.ledger.trash("market_bars")
         assert world.rows() == before

@@ -11,7 +11,7 @@ from tests.runbooks.pages import Shell, follows
 from tests.together.installation import NOW, days_ago
 from tiering.context import opened
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import Transition
 
 pytestmark = pytest.mark.slow
@@ -54,7 +54,7 @@ def interrupt_export(site):
         [move_id] = lifecycle.begin_moves(
             stores, lifecycle.plan_dataset(stores, dataset, NOW, [Transition.WARM_TO_COLD])
         )
-        lifecycle.run_moves(stores, [move_id], NOW, "killed", [Step.SEAL, Step.CHECK, Step.COPY])
+        lifecycle.run_moves(stores, [move_id], NOW, "killed", [MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY])
     return move_id
 
 

@@ -23,7 +23,7 @@ from typing import Any, TextIO
 
 from deployments.interrupts import stop_children
 from tiering.embedded.processes import find_descendants
-from tiering.embedded.progress import Progress
+from tiering.embedded.progress import WaitProgress
 
 PROJECT = Path(__file__).parents[2]
 CODE = ("tiering", "tasks", "flows", "deployments", "tests", "prefect.yaml", "constraints.txt")
@@ -133,7 +133,7 @@ class Run:
 
     def _watch(self, child: subprocess.Popen[bytes], log: Path, tail: TextIO) -> str:
         """Print a group's output until it exits or hangs; return what went wrong."""
-        progress = Progress(
+        progress = WaitProgress(
             lambda: [os.getpid()], lambda: log.stat().st_size, self.idle_seconds_max, self.cpu_seconds_max
         )
         while (code := _reap(child)) is None:

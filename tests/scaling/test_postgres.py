@@ -18,10 +18,10 @@ from tests.cli.test_commands import Run, document, environment, run  # noqa: F40
 from tests.lifecycle.world import POLICIES
 from tiering import errors
 from tiering.embedded import Stack
-from tiering.embedded.postgres import Postgres
+from tiering.embedded.postgres import EmbeddedPostgres
 from tiering.model.scaling import Action
 from tiering.scaling import api as scaling
-from tiering.scaling.postgres import HISTORY_NAME, PostgresStore, Reading, cpu_use
+from tiering.scaling.postgres import HISTORY_NAME, CpuReading, PostgresStore, cpu_use
 from tiering.settings import Settings
 
 NOW = datetime(2026, 12, 22, 9, tzinfo=UTC)
@@ -58,7 +58,7 @@ def slots(stack: Stack) -> int:
 
 
 @contextmanager
-def busy(server: Postgres) -> Iterator[None]:
+def busy(server: EmbeddedPostgres) -> Iterator[None]:
     """Keep a server's CPU busy."""
     with server.connect("postgres") as connection:
 
@@ -128,8 +128,8 @@ def test_busy_readers_add_a_replica(running: Stack, want: Want) -> None:
 
 
 def test_cpu_use_is_relative_to_all_cores() -> None:
-    earlier = Reading(100.0, {"replica-1 7/a": 5.0, "replica-2 8/b": 1.0})
-    later = Reading(110.0, {"replica-1 7/a": 15.0, "replica-2 8/b": 0.5})
+    earlier = CpuReading(100.0, {"replica-1 7/a": 5.0, "replica-2 8/b": 1.0})
+    later = CpuReading(110.0, {"replica-1 7/a": 15.0, "replica-2 8/b": 0.5})
     assert [(one.reader, one.used) for one in cpu_use(earlier, later, 4)] == [
         ("replica-1", 0.25),
         ("replica-2", 0.0),

@@ -27,7 +27,7 @@ from tiering.scaling import api as scaling
 from tiering.scaling.redis import RedisStore, is_balanced
 from tiering.settings import Settings
 from tiering.stores.redis.slots import finish_moves, move_slots, read_topology, slot_owners, unfinished
-from tiering.stores.redis.topology import Master
+from tiering.stores.redis.topology import ClusterMaster
 
 USERS = 600
 
@@ -135,7 +135,7 @@ def test_master_is_drained(settings: Settings, url: SecretStr) -> None:
         wait_until(lambda: old.info("replication")["role"] == "slave", "the drained master becomes a replica")
 
 
-def move_all(url: SecretStr, giver: Master, takers: tuple[Master, ...]) -> int:
+def move_all(url: SecretStr, giver: ClusterMaster, takers: tuple[ClusterMaster, ...]) -> int:
     """Finish open migrations, then move every slot of a master. Return the number of keys moved."""
     finished, count = finish_moves(url, read_topology(url))
     assert finished == (16_000,)
@@ -143,14 +143,14 @@ def move_all(url: SecretStr, giver: Master, takers: tuple[Master, ...]) -> int:
     return count + move_slots(url, [(slot, giver, takers[slot % 2]) for slot in mine])
 
 
-def abandon_migration(url: SecretStr, slot: int, giver: Master, taker: Master) -> None:
+def abandon_migration(url: SecretStr, slot: int, giver: ClusterMaster, taker: ClusterMaster) -> None:
     """Start a slot migration and abandon it, like a process that was killed."""
     with node(url, giver.port) as source, node(url, taker.port) as target:
         target.execute_command("CLUSTER SETSLOT", slot, "IMPORTING", giver.node_id)
         source.execute_command("CLUSTER SETSLOT", slot, "MIGRATING", taker.node_id)
 
 
-def leave_migrating(url: SecretStr, slot: int, giver: Master, taker: Master) -> None:
+def leave_migrating(url: SecretStr, slot: int, giver: ClusterMaster, taker: ClusterMaster) -> None:
     """Migrate a slot without the final SETSLOT on the source, which stays in the MIGRATING state."""
     abandon_migration(url, slot, giver, taker)
     with node(url, taker.port) as target:

@@ -22,7 +22,7 @@ from tiering.model.document_time import TimeField, instant_of, time_field, time_
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.typed import typed
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 
 TICK, HOUR = timedelta(microseconds=1), timedelta(hours=1)
 CODEC = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS, unicode_decode_error_handler="replace")
@@ -60,7 +60,7 @@ def make_dataset(name, zone=""):
 
 @pytest.fixture
 def store(fresh_settings):
-    with closing(Documents(fresh_settings.hot_mongo_url, "hot MongoDB")) as opened:
+    with closing(MongoDatabase(fresh_settings.hot_mongo_url, "hot MongoDB")) as opened:
         opened.prepare("news", TimeField("t"))
         opened.prepare_undated("news", TimeField("t"))
         yield opened

@@ -22,8 +22,8 @@ from tiering.model.document_time import TimeField
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch, hash_batches, ids
-from tiering.stores.mongo.documents import Documents
-from tiering.stores.mongo.remove import Removal
+from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.mongo.remove import ConditionalRemoval
 from tiering.stores.servers.shapes import mongo_shape
 
 DAY = datetime(2024, 3, 1, tzinfo=UTC)
@@ -39,8 +39,8 @@ def url(fresh_settings: Settings) -> SecretStr:
 
 
 @pytest.fixture
-def store(url: SecretStr) -> Iterator[Documents]:
-    opened = Documents(url, "hot MongoDB")
+def store(url: SecretStr) -> Iterator[MongoDatabase]:
+    opened = MongoDatabase(url, "hot MongoDB")
     opened.prepare("news", T)
     yield opened
     opened.close()
@@ -62,7 +62,7 @@ def make(count: int, step_ms: int = 1000, first: int = 0) -> RawBatch:
     )
 
 
-def everything(store: Documents, collection: str = "news") -> list[bytes]:
+def everything(store: MongoDatabase, collection: str = "news") -> list[bytes]:
     return sorted(
         d
         for batch in store.read(collection, T, datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
@@ -70,7 +70,7 @@ def everything(store: Documents, collection: str = "news") -> list[bytes]:
     )
 
 
-def test_difficult_values_round_trip_byte_for_byte(store: Documents) -> None:
+def test_difficult_values_round_trip_byte_for_byte(store: MongoDatabase) -> None:
     raw = torture(STORED, DAY_MS)
     batch = RawBatch.from_documents(raw)
     assert store.insert_missing("news", batch) == len(raw)
@@ -86,7 +86,7 @@ def test_difficult_values_round_trip_byte_for_byte(store: Documents) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("time_field", [None, T])
-def test_ids_of_every_type_are_found_and_removed(store: Documents, time_field: TimeField | None) -> None:
+def test_ids_of_every_type_are_found_and_removed(store: MongoDatabase, time_field: TimeField | None) -> None:
     keys = [
         element(16, "_id", int32(1)), element(18, "_id", int64(2)), element(1, "_id", double(2.5)),
         element(1, "_id", double(float("nan"))), element(2, "_id", string(b"1")), element(2, "_id", string(b"a\0b")),
@@ -108,14 +108,14 @@ def test_ids_of_every_type_are_found_and_removed(store: Documents, time_field: T
 
 @pytest.mark.slow
 @pytest.mark.parametrize("time_field", [None, T])
-def test_ids_exceeding_one_command_are_found_and_removed(store: Documents, time_field: TimeField | None) -> None:
+def test_ids_exceeding_one_command_are_found_and_removed(store: MongoDatabase, time_field: TimeField | None) -> None:
     batch = RawBatch.from_documents([bson.encode({"_id": f"{i:02}" + "x" * 1_000_000, "t": DAY}) for i in range(20)])
     store.insert_missing("news", batch)
     assert sorted(store.find("news", ids(batch)).documents()) == batch.documents()
     assert store.remove_unchanged("news", batch, time_field) == 20
 
 
-def test_only_dates_of_the_range_are_read_counted_and_removed(store: Documents) -> None:
+def test_only_dates_of_the_range_are_read_counted_and_removed(store: MongoDatabase) -> None:
     times = {
         "first": element(9, "t", int64(DAY_MS)),
         "last": element(9, "t", int64(DAY_MS + 999)),
@@ -148,7 +148,7 @@ def test_only_dates_of_the_range_are_read_counted_and_removed(store: Documents) 
     assert len(everything(store)) == 4
 
 
-def test_scan_skips_from_date_to_date(store: Documents) -> None:
+def test_scan_skips_from_date_to_date(store: MongoDatabase) -> None:
     assert store.newest("news", T) is None
     assert store.first_at_or_after("news", T, None) is None
     days = [DAY + timedelta(days=d, milliseconds=3) for d in (0, 1, 40, 2000)]
@@ -163,7 +163,7 @@ def test_scan_skips_from_date_to_date(store: Documents) -> None:
     assert found == days
 
 
-def test_hourly_counts_work_at_both_ends_of_the_date_range(store: Documents) -> None:
+def test_hourly_counts_work_at_both_ends_of_the_date_range(store: MongoDatabase) -> None:
     hour, tick = timedelta(hours=1), timedelta(milliseconds=1)
     hours = [EARLIEST, datetime(1969, 12, 31, 23, tzinfo=UTC), DAY, DAY + hour, datetime(9999, 12, 31, 23, tzinfo=UTC)]
     times = [*(begin + later for begin in hours for later in (0 * tick, hour - tick)), [DAY], "2024-01-01", None]
@@ -174,7 +174,7 @@ def test_hourly_counts_work_at_both_ends_of_the_date_range(store: Documents) -> 
 
 
 @pytest.mark.slow
-def test_existing_documents_are_never_overwritten(store: Documents, client: MongoClient[dict[str, object]]) -> None:
+def test_existing_documents_are_never_overwritten(store: MongoDatabase, client: MongoClient[dict[str, object]]) -> None:
     batch = make(2500)
     news = client.get_default_database()["news"]
     news.insert_many([{"_id": i, "t": DAY, "mine": True} for i in range(0, 2500, 3)])
@@ -185,7 +185,7 @@ def test_existing_documents_are_never_overwritten(store: Documents, client: Mong
 
 
 def test_other_unique_index_raises_instead_of_dropping_a_document(
-    store: Documents, client: MongoClient[dict[str, object]]
+    store: MongoDatabase, client: MongoClient[dict[str, object]]
 ) -> None:
     client.get_default_database()["news"].create_index("n", unique=True)
     with pytest.raises(errors.AlreadyExists, match="unique index"):
@@ -195,7 +195,7 @@ def test_other_unique_index_raises_instead_of_dropping_a_document(
 @pytest.mark.parametrize("time_field", [None, T])
 @pytest.mark.parametrize("step_ms", [1000, 0])
 def test_changed_documents_are_not_removed(
-    store: Documents, client: MongoClient[dict[str, object]], time_field: TimeField | None, step_ms: int
+    store: MongoDatabase, client: MongoClient[dict[str, object]], time_field: TimeField | None, step_ms: int
 ) -> None:
     batch = make(1500, step_ms)
     store.insert_missing("news", batch)
@@ -211,21 +211,21 @@ def test_changed_documents_are_not_removed(
     assert store.remove_unchanged("news", batch, time_field) == 0
 
 
-def test_sparse_batch_keeps_the_documents_in_between(store: Documents) -> None:
+def test_sparse_batch_keeps_the_documents_in_between(store: MongoDatabase) -> None:
     batch = make(2000)
     store.insert_missing("news", batch)
     assert store.remove_unchanged("news", batch.take(range(0, 2000, 7)), T) == len(range(0, 2000, 7))
     assert store.count("news", T, DAY, DAY + 2000 * SECOND) == 2000 - len(range(0, 2000, 7))
 
 
-def test_without_transactions_a_filter_compares_the_whole_document(store: Documents, url: SecretStr) -> None:
+def test_without_transactions_a_filter_compares_the_whole_document(store: MongoDatabase, url: SecretStr) -> None:
     batch = make(20)
     store.insert_missing("news", batch)
     with MongoClient[dict[str, object]](url.get_secret_value()) as client:
         news = client.get_default_database()["news"]
         news.update_one({"_id": 3}, {"$set": {"n": 1}})
         news.update_one({"_id": 4}, {"$set": {"n": 0.0}})
-        assert Removal(client, news, None).by_filter(batch) == 18
+        assert ConditionalRemoval(client, news, None).by_filter(batch) == 18
         assert sorted(d["_id"] for d in news.find()) == [3, 4]
 
 
@@ -258,7 +258,7 @@ class Updater(threading.Thread):
 @pytest.mark.slow
 @pytest.mark.parametrize("time_field", [None, T])
 def test_no_update_is_lost_to_a_concurrent_removal(
-    store: Documents, client: MongoClient[dict[str, object]], url: SecretStr, time_field: TimeField | None
+    store: MongoDatabase, client: MongoClient[dict[str, object]], url: SecretStr, time_field: TimeField | None
 ) -> None:
     count, seed = 4000, choose_seed()
     batch = make(count)
@@ -282,7 +282,7 @@ def test_no_update_is_lost_to_a_concurrent_removal(
     assert removed + len(left) == count
 
 
-def test_removal_during_an_open_write_transaction(store: Documents, client: MongoClient[dict[str, object]]) -> None:
+def test_removal_during_an_open_write_transaction(store: MongoDatabase, client: MongoClient[dict[str, object]]) -> None:
     batch = make(100)
     store.insert_missing("news", batch)
     news = client.get_default_database()["news"]
@@ -294,7 +294,7 @@ def test_removal_during_an_open_write_transaction(store: Documents, client: Mong
     assert [(d["_id"], d["n"]) for d in news.find()] == [(50, 1)]
 
 
-def test_collections_are_created_renamed_and_dropped(store: Documents) -> None:
+def test_collections_are_created_renamed_and_dropped(store: MongoDatabase) -> None:
     store.prepare("news", T)
     store.insert_missing("news", make(10))
     assert store.collections() == ["news"]
@@ -318,7 +318,7 @@ def test_databases_of_tests_are_isolated(fresh_two_database_settings: Settings) 
     hot, warm = fresh_two_database_settings.hot_mongo_url, fresh_two_database_settings.warm_mongo_url
     assert hot is not None
     assert warm is not None
-    first, second = Documents(hot, "hot"), Documents(warm, "warm")
+    first, second = MongoDatabase(hot, "hot"), MongoDatabase(warm, "warm")
     first.insert_missing("news", make(1))
     assert (first.exists("news"), second.exists("news")) == (True, False)
 
@@ -327,30 +327,30 @@ def test_wrong_password_is_denied_and_not_leaked(url: SecretStr) -> None:
     password = url.get_secret_value().split(":")[2].split("@")[0]
     wrong = SecretStr(url.get_secret_value().replace(password, "wrong-pass-word"))
     with pytest.raises(errors.AccessDenied) as caught:
-        Documents(wrong, "hot MongoDB").ping()
+        MongoDatabase(wrong, "hot MongoDB").ping()
     assert "wrong-pass-word" not in str(caught.value)
 
 
 @pytest.mark.parametrize("bad", ["mongodb://u:sec@ret@h/d", "http://u:secret@h/d", "mongodb://u:secret@h"])
 def test_bad_url_is_a_settings_error_and_not_quoted(bad: str) -> None:
     with pytest.raises(errors.SettingsError) as caught:
-        Documents(SecretStr(bad), "hot MongoDB").ping()
+        MongoDatabase(SecretStr(bad), "hot MongoDB").ping()
     assert "ret" not in str(caught.value).replace("read settings", "")
 
 
 def test_unreachable_server_is_unavailable() -> None:
-    store = Documents(SecretStr("mongodb://127.0.0.1:9/x?serverSelectionTimeoutMS=200"), "hot MongoDB")
+    store = MongoDatabase(SecretStr("mongodb://127.0.0.1:9/x?serverSelectionTimeoutMS=200"), "hot MongoDB")
     with pytest.raises(errors.StoreUnavailable):
         store.ping()
 
 
 @contextmanager
-def by_proxy(url: SecretStr) -> Iterator[tuple[Documents, FaultyProxy]]:
+def by_proxy(url: SecretStr) -> Iterator[tuple[MongoDatabase, FaultyProxy]]:
     """The same database through a proxy. The connection is direct, or the driver would discover the real address."""
     there = url.get_secret_value().split("@")[1].split("/")[0]
     proxy = FaultyProxy(f"http://{there}")
     here = url.get_secret_value().replace(there, proxy.url.removeprefix("http://"))
-    store = Documents(SecretStr(here), "MongoDB by proxy")
+    store = MongoDatabase(SecretStr(here), "MongoDB by proxy")
     try:
         yield store, proxy
     finally:
@@ -361,7 +361,7 @@ def by_proxy(url: SecretStr) -> Iterator[tuple[Documents, FaultyProxy]]:
 @pytest.mark.slow
 @pytest.mark.parametrize(("direction", "after_bytes"), [("down", 60_000), ("down", 150_000), ("up", 5000)])
 def test_broken_connection_is_never_a_short_read(
-    store: Documents, url: SecretStr, direction: str, after_bytes: int
+    store: MongoDatabase, url: SecretStr, direction: str, after_bytes: int
 ) -> None:
     store.insert_missing("news", make(2000))
     with by_proxy(url) as (through, proxy):
@@ -373,7 +373,7 @@ def test_broken_connection_is_never_a_short_read(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("after_bytes", [50_000, 120_000])
-def test_interrupted_insert_can_be_resumed(store: Documents, url: SecretStr, after_bytes: int) -> None:
+def test_interrupted_insert_can_be_resumed(store: MongoDatabase, url: SecretStr, after_bytes: int) -> None:
     batch = make(2000)
     with by_proxy(url) as (through, proxy):
         # The driver retries once by itself, which may succeed.
@@ -386,7 +386,7 @@ def test_interrupted_insert_can_be_resumed(store: Documents, url: SecretStr, aft
 
 def test_views_and_system_collections_are_not_listed(fresh_settings: Settings) -> None:
     """Erasures read every listed collection and drills list its indexes; MongoDB rejects both for these."""
-    with closing(Documents(fresh_settings.hot_mongo_url, "hot")) as store:
+    with closing(MongoDatabase(fresh_settings.hot_mongo_url, "hot")) as store:
         store.database.news.insert_one({"n": 1})
         store.database.command("create", "latest", viewOn="news", pipeline=[])
         assert store.collections() == ["news"]

@@ -24,10 +24,10 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, bare_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop
 from tiering.model import Heat
 from tiering.stores.redis import heat as module
-from tiering.stores.redis.heat import HeatCounters, Touch
+from tiering.stores.redis.heat import HeatCounters, HeatTouch
 
 NOW = datetime(2026, 7, 1, 12, tzinfo=UTC)
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
@@ -51,7 +51,7 @@ def name() -> str:
 
 
 def test_an_access_decays_by_half_each_half_life_exactly(counters: HeatCounters, name: str) -> None:
-    counters.record(Touch(name, NOW, weight=1000))
+    counters.record(HeatTouch(name, NOW, weight=1000))
     for days in (0, 1, 2, 7, 20):
         read = counters.read(name, NOW + days * DAY)
         assert read.dataset == pytest.approx(1000 * LN2 / 2**days, rel=1e-12)
@@ -60,7 +60,7 @@ def test_an_access_decays_by_half_each_half_life_exactly(counters: HeatCounters,
 
 def test_a_steady_rate_is_read_as_that_rate(counters: HeatCounters, name: str) -> None:
     for hour in range(24 * 14):
-        counters.record(Touch(name, NOW + hour * HOUR, [UNIT], ["AAPL"], weight=5))
+        counters.record(HeatTouch(name, NOW + hour * HOUR, [UNIT], ["AAPL"], weight=5))
     # Read half an hour after the last access, midway between two accesses.
     read = counters.read(name, NOW + (24 * 14 - 0.5) * HOUR)
     assert read.dataset == pytest.approx(120, rel=1e-3)
@@ -73,7 +73,7 @@ def test_counts_match_the_reference_sum_in_any_order_and_across_epochs(counters:
     dice = random.Random(seed)
     accesses = [(NOW - dice.random() * 40 * DAY, dice.choice([1, 2, 0.5])) for _ in range(300)]
     for at, weight in accesses:
-        counters.record(Touch(name, at, weight=weight))
+        counters.record(HeatTouch(name, at, weight=weight))
     for later in (timedelta(), 3 * HOUR, 11 * DAY):
         now = NOW + later
         # Only the current epoch of 32 half-lives and the previous one are read. Older counts weigh 2^-32 or less.
@@ -86,7 +86,7 @@ def test_counts_match_the_reference_sum_in_any_order_and_across_epochs(counters:
 
 def test_another_half_life_is_respected(redis_url: SecretStr, name: str) -> None:
     slow = HeatCounters(redis_url, half_life=7 * DAY, timeout_seconds=10)
-    slow.record(Touch(name, NOW, weight=70))
+    slow.record(HeatTouch(name, NOW, weight=70))
     assert slow.read(name, NOW + 7 * DAY).dataset == pytest.approx(70 / 2 * LN2 / 7)
     slow.close()
 
@@ -94,7 +94,7 @@ def test_another_half_life_is_respected(redis_url: SecretStr, name: str) -> None
 def test_start_of_counting_is_kept_across_epochs(counters: HeatCounters, name: str) -> None:
     assert counters.read(name, NOW) == Heat()
     for days in (0, 20, 40, 60):
-        counters.record(Touch(name, NOW + days * DAY))
+        counters.record(HeatTouch(name, NOW + days * DAY))
     assert counters.read(name, NOW + 61 * DAY).since == NOW
     assert counters.read(name, NOW + 200 * DAY) == Heat()
 
@@ -106,7 +106,7 @@ def test_concurrent_recorders_lose_nothing(redis_url: SecretStr, name: str) -> N
     def recorder(number: int) -> None:
         own = HeatCounters(redis_url, timeout_seconds=30)
         for index in range(200):
-            own.record(Touch(name, NOW, [units[index % 3]], [f"S{number}", "ALL"]))
+            own.record(HeatTouch(name, NOW, [units[index % 3]], [f"S{number}", "ALL"]))
         own.close()
 
     with ThreadPoolExecutor(8) as pool:
@@ -124,8 +124,8 @@ def test_concurrent_recorders_lose_nothing(redis_url: SecretStr, name: str) -> N
 def test_memory_is_bounded_and_every_key_expires(counters: HeatCounters, redis_url: SecretStr, name: str) -> None:
     many = [f"S{number}" for number in range(module.FIELDS_MAX // 5)]
     for part in range(6):
-        counters.record(Touch(name, NOW, symbols=[f"{part}{symbol}" for symbol in many]))
-    counters.record(Touch(name, NOW, symbols=["0S1", "new"]))
+        counters.record(HeatTouch(name, NOW, symbols=[f"{part}{symbol}" for symbol in many]))
+    counters.record(HeatTouch(name, NOW, symbols=["0S1", "new"]))
     read = counters.read(name, NOW)
     assert len(read.symbols) <= module.FIELDS_MAX
     assert read.symbols["0S1"] / LN2 == pytest.approx(2)
@@ -144,7 +144,7 @@ def test_memory_is_bounded_and_every_key_expires(counters: HeatCounters, redis_u
 def test_names_round_trip(counters: HeatCounters, name: str) -> None:
     odd = ["600519.SH", "^GSPC", "BRK.B", "腾讯", "a b:c{d}", ""]
     before_1970 = datetime(1969, 12, 31, tzinfo=UTC)
-    counters.record(Touch(name, NOW, [before_1970, UNIT], odd))
+    counters.record(HeatTouch(name, NOW, [before_1970, UNIT], odd))
     read = counters.read(name, NOW)
     assert set(read.symbols) == set(odd)
     assert set(read.units) == {before_1970, UNIT}
@@ -153,18 +153,18 @@ def test_names_round_trip(counters: HeatCounters, name: str) -> None:
 @pytest.mark.parametrize("weight", [0, -1, math.nan, math.inf])
 def test_weight_must_be_positive(counters: HeatCounters, weight: float) -> None:
     with pytest.raises(ValueError, match="weight"):
-        counters.record(Touch("bars", NOW, weight=weight))
+        counters.record(HeatTouch("bars", NOW, weight=weight))
 
 
 def test_standalone_server_works(tmp_path: Path, name: str) -> None:
     port = choose_port(set())
     arguments = [find_redis_server(), "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]
-    process = spawn(Command("redis", arguments, tmp_path / "log", bare_environment(tmp_path)))
+    process = spawn(ServerCommand("redis", arguments, tmp_path / "log", bare_environment(tmp_path)))
     try:
         with Redis(port=port) as waiting:
             wait_until(lambda: answers(waiting), "redis")
         single = HeatCounters(SecretStr(f"redis://127.0.0.1:{port}/0"), timeout_seconds=10)
-        single.record(Touch(name, NOW, [UNIT], ["AAPL"]))
+        single.record(HeatTouch(name, NOW, [UNIT], ["AAPL"]))
         assert single.read(name, NOW + DAY).units == {UNIT: pytest.approx(LN2 / 2)}
         single.close()
     finally:
@@ -243,17 +243,17 @@ def test_wrong_password_is_reported_but_not_shown(redis_url: SecretStr) -> None:
 def test_counting_resumes_after_the_cluster_restarts(stack_directory: Path, name: str) -> None:
     with Stack(stack_directory / "redis-killed", services={"redis"}) as own:
         counters = HeatCounters(SecretStr(own.redis.url), timeout_seconds=5, rest_seconds=0)
-        counters.record(Touch(name, NOW))
+        counters.record(HeatTouch(name, NOW))
         own.kill("redis")
         with pytest.raises(errors.StoreUnavailable):
             counters.read(name, NOW)
         with pytest.raises(errors.StoreUnavailable):
-            counters.record(Touch(name, NOW))
+            counters.record(HeatTouch(name, NOW))
         own.restart("redis")
 
         def is_counted() -> bool:
             try:
-                counters.record(Touch(name, NOW))
+                counters.record(HeatTouch(name, NOW))
             except errors.StoreUnavailable:
                 return False
             return True
@@ -267,7 +267,7 @@ def test_counting_resumes_after_the_cluster_restarts(stack_directory: Path, name
 def test_recording_is_cheap(counters: HeatCounters, name: str) -> None:
     began = time.perf_counter()
     for _ in range(500):
-        counters.record(Touch(name, NOW, [UNIT], ["AAPL", "MSFT"]))
+        counters.record(HeatTouch(name, NOW, [UNIT], ["AAPL", "MSFT"]))
     each = (time.perf_counter() - began) / 500
     print(f"one access, four counters: {each * 1e6:.0f} µs")
     assert each < 0.05

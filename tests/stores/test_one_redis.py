@@ -16,9 +16,9 @@ from tests.lifecycle.world import open_world
 from tests.stores.faulty_proxy import FaultyProxy
 from tests.wait import wait_until
 from tiering.access import SESSION
-from tiering.access.metrics import Metrics
-from tiering.access.read.sessions import Sessions
-from tiering.access.stores.cache.client import Cache
+from tiering.access.metrics import ClientMetrics
+from tiering.access.read.sessions import SessionStore
+from tiering.access.stores.cache.client import CacheClient
 from tiering.embedded.redis_cluster import CONFIGURATION
 from tiering.lifecycle.sweep import sweep
 
@@ -32,8 +32,8 @@ def test_client_follows_a_dns_failover() -> None:
         url = SecretStr(proxy.url.replace("http", "redis"))
 
         async def work() -> None:
-            cache = Cache(url)
-            sessions = Sessions(cache, url, Metrics())
+            cache = CacheClient(url)
+            sessions = SessionStore(cache, url, ClientMetrics())
             await sessions.put(SESSION.key("u-1"), 1, PATIENT)
             with Redis(port=new.port) as primary, Redis(port=old.port) as replica:
                 primary.replicaof("127.0.0.1", old.port)
@@ -65,8 +65,8 @@ def test_sessions_survive_a_full_cache() -> None:
         server.config_set("maxmemory", server.info("memory")["used_memory"] + (16 << 20))
 
         async def work() -> None:
-            cache = Cache(redis.url)
-            sessions = Sessions(cache, redis.url, Metrics())
+            cache = CacheClient(redis.url)
+            sessions = SessionStore(cache, redis.url, ClientMetrics())
             users = [SESSION.key(f"u-{number}") for number in range(40)]
             for user in users:
                 await sessions.put(user, {"of": user.text}, PATIENT)
@@ -93,8 +93,8 @@ def test_session_expires_and_is_removed_under_every_policy(fresh_settings, polic
         server.hset("session:hash", "of", "another program")
 
         async def work() -> None:
-            cache = Cache(redis.url)
-            sessions = Sessions(cache, redis.url, Metrics())
+            cache = CacheClient(redis.url)
+            sessions = SessionStore(cache, redis.url, ClientMetrics())
             for key in (brief, lasting):
                 await sessions.put(key, key.text, PATIENT)
             while await sessions.get(brief, PATIENT) is not None:

@@ -11,7 +11,7 @@ from redis import Redis
 from tests.access.world import one_redis, run
 from tests.wait import wait_until
 from tiering import errors
-from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.client import CacheClient
 from tiering.backup.stores.configuration import redis_settings
 from tiering.embedded.certificates import make_certificate
 from tiering.embedded.ports import choose_port
@@ -45,7 +45,7 @@ def test_cluster_with_private_ca_and_client_certificates_is_used_and_backed_up(t
     url = SecretStr(f"{stranger}&ssl_ca_certs={certificate}")
 
     async def write():
-        cache = Cache(url)
+        cache = CacheClient(url)
         await cache.execute("price", "SET", "price", "1", seconds=30)
         await cache.close()
 

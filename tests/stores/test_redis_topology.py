@@ -8,14 +8,14 @@ import pytest
 from pydantic import SecretStr
 
 from tiering.model.hash_slots import SLOTS
-from tiering.stores.redis.topology import Migration, Node, node_url, parse_nodes
+from tiering.stores.redis.topology import ClusterNode, SlotMigration, node_url, parse_nodes
 
 FLAGS = ("myself", "master", "slave", "fail?", "fail", "handshake", "noaddr", "nofailover")
 
 
-def random_node(rng: random.Random) -> Node:
+def random_node(rng: random.Random) -> ClusterNode:
     bounds = sorted(rng.sample(range(SLOTS), 2 * rng.randrange(5)))
-    return Node(
+    return ClusterNode(
         node_id=rng.randbytes(20).hex(),
         host=rng.choice(["10.1.2.3", "::1", "2001:db8::7", ""]),
         port=rng.randrange(65536),
@@ -25,12 +25,13 @@ def random_node(rng: random.Random) -> Node:
         is_connected=rng.random() < 0.5,
         slots=tuple((first, rng.choice([first, last])) for first, last in zip(bounds[::2], bounds[1::2], strict=True)),
         migrations=tuple(
-            Migration(rng.randrange(SLOTS), rng.choice("<>"), rng.randbytes(20).hex()) for _ in range(rng.randrange(3))
+            SlotMigration(rng.randrange(SLOTS), rng.choice("<>"), rng.randbytes(20).hex())
+            for _ in range(rng.randrange(3))
         ),
     )
 
 
-def serialize(node: Node, rng: random.Random) -> str:
+def serialize(node: ClusterNode, rng: random.Random) -> str:
     suffix = rng.choice(["", "@16379", "@16379,", "@16379,cache-1.example", "@16379,,tls-port=0,shard-id=ab12"])
     link = "connected" if node.is_connected else "disconnected"
     fields = [node.node_id, f"{node.host}:{node.port}{suffix}", ",".join(sorted(node.flags)), node.master_id]
@@ -49,7 +50,7 @@ def test_random_nodes_round_trip(seed: int) -> None:
 def test_migrations_are_not_served_slots() -> None:
     (node,) = parse_nodes("aa 10.0.0.1:7000@17000 myself,master - 0 0 3 connected 0-92 94 [94->-bb] [93-<-cc]\n")
     assert node.slots == ((0, 92), (94, 94))
-    assert node.migrations == (Migration(94, ">", "bb"), Migration(93, "<", "cc"))
+    assert node.migrations == (SlotMigration(94, ">", "bb"), SlotMigration(93, "<", "cc"))
 
 
 @pytest.mark.parametrize(

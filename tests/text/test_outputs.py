@@ -31,7 +31,7 @@ from tests.recovery.test_notify import http_receiver, mail_receiver
 from tests.stores.objects.directory import DirectoryObjects
 from tests.text.difficult import HALF, NUL, TEXTS, acting, covers, demand_harmless, squeezed
 from tiering import errors
-from tiering.access.metrics import Metrics
+from tiering.access.metrics import ClientMetrics
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.cli import embedded
 from tiering.cli import output as out
@@ -46,15 +46,15 @@ from tiering.model.watched import Series
 from tiering.monitor.api import Monitor
 from tiering.monitor.plan.alerts import evaluate
 from tiering.monitor.plan.notices import Notification
-from tiering.monitor.plan.state import State
+from tiering.monitor.plan.state import MonitorState
 from tiering.monitor.polling import Poller
-from tiering.monitor.web import Server
+from tiering.monitor.web import MonitorServer
 from tiering.policy.parser import parse_policies
 from tiering.query.export import files
 from tiering.recovery import evidence
 from tiering.recovery.notify import Notice, send
 from tiering.recovery.plan.report import markdown_of, summary_of
-from tiering.recovery.recover import RecoveryPlan, Step
+from tiering.recovery.recover import RecoveryPlan, RecoveryStep
 from tiering.service import Reporter, Service
 
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
@@ -245,7 +245,7 @@ def test_drill_report_is_escaped(text: str) -> None:
 @each
 @covers("tiering/recovery/recover.py:markdown")
 def test_recovery_plan_is_escaped(text: str) -> None:
-    plan = RecoveryPlan(NOON, (Step(StoreName.MONGODB, "main", text, text, "b1"),))
+    plan = RecoveryPlan(NOON, (RecoveryStep(StoreName.MONGODB, "main", text, text, "b1"),))
     demand_harmless(plan.markdown, text)
 
 
@@ -274,10 +274,10 @@ def test_monitor_page_and_metrics_are_escaped() -> None:
     """Replica names, for example, are external text."""
     rounds = Poller([])
     values = {Series("replication_lag", text): 400.0 for text in TEXTS.values()}
-    rounds.state = State(
+    rounds.state = MonitorState(
         1.0, values, evaluate(evaluate({}, values, 0.0), values, 100.0), {}, dict.fromkeys(TEXTS, 1.0), True
     )
-    with Server("127.0.0.1:0", rounds, None) as server:
+    with MonitorServer("127.0.0.1:0", rounds, None) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         page, numbers = (
             urllib.request.urlopen(f"http://127.0.0.1:{server.server_port}{path}", timeout=30).read().decode()
@@ -303,7 +303,7 @@ def test_alert_notification_is_escaped(monkeypatch: pytest.MonkeyPatch, tmp_path
         told: list[str] = []
         for text in TEXTS.values():
             values = {Series("silence", text): 400.0}
-            state = State(0.0, values, evaluate({}, values, 0.0), {}, {}, True, (), dict.fromkeys(values, text))
+            state = MonitorState(0.0, values, evaluate({}, values, 0.0), {}, {}, True, (), dict.fromkeys(values, text))
             Monitor(told.append)._notify(Notification((("StoreSilent", text),)), state)
             Monitor(told.append).deliver(0.0)  # after a restart
     assert len(told) == len(posts) == len(TEXTS)
@@ -321,7 +321,7 @@ def test_an_export_is_loaded_again_as_it_was(name: str, tmp_path: Path) -> None:
     """Formulas too, with --raw."""
     texts = [*TEXTS.values(), NUL, "", None, *TEXTS.values()]
     answer = pa.table({"symbol": texts, "source": texts[::-1]})
-    files.write(answer, tmp_path / name, files.Format(name.removeprefix("rows."), is_raw=True))
+    files.write(answer, tmp_path / name, files.ExportFormat(name.removeprefix("rows."), is_raw=True))
     (sheet,) = open_sheets(tmp_path / name)
     read = pa.Table.from_batches([batch for _, batch in sheet.batches(len(sheet.head[:1]), 2)])
     assert read.to_pydict() == {"0": texts, "1": texts[::-1]}
@@ -331,7 +331,7 @@ def test_an_export_is_loaded_again_as_it_was(name: str, tmp_path: Path) -> None:
 
 def test_value_that_csv_cannot_represent_is_refused(tmp_path: Path) -> None:
     with pytest.raises(errors.BadArgument, match="does not support a column"):
-        files.write(pa.table({"a": [[1]]}), tmp_path / "rows.csv", files.Format())
+        files.write(pa.table({"a": [[1]]}), tmp_path / "rows.csv", files.ExportFormat())
     assert not list(tmp_path.iterdir())
 
 
@@ -340,7 +340,7 @@ def test_saved_plans_and_evidence_preserve_text(tmp_path: Path) -> None:
     plans.write(TEXTS | {"it": HALF}, tmp_path / "plan.json")
     assert json.loads((tmp_path / "plan.json").read_text(encoding="utf-8")) == TEXTS | {"it": HALF}
     key = Keyring(SecretStr(b64encode(secrets.token_bytes(32)).decode()))
-    signer = evidence.Signer.of(secrets.token_bytes(32))
+    signer = evidence.EvidenceSigner.of(secrets.token_bytes(32))
     evidence.keep(Vault(DirectoryObjects(tmp_path / "bucket"), key), signer, "one", TEXTS, tmp_path / "one.json")
     assert evidence.verify((tmp_path / "one.json").read_bytes(), [signer.public]) == TEXTS
 
@@ -350,7 +350,7 @@ def test_saved_plans_and_evidence_preserve_text(tmp_path: Path) -> None:
 
 @covers("tiering/access/metrics.py:__init__")
 def test_metric_label_preserves_text() -> None:
-    metrics = Metrics()
+    metrics = ClientMetrics()
     texts = [text for text in TEXTS.values() if "\r" not in text and "\u2028" not in text]
     for text in texts:
         metrics.reads.labels(text, "hit").inc()

@@ -17,7 +17,7 @@ import psycopg2
 from tests.together.installation import Installation
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.processes import Command, bare_environment, is_running, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, is_running, spawn, stop
 
 ROOT = Path(__file__).parents[2]
 COMMAND = [sys.executable, "-c", "import sys; from tiering.cli.commands import run; sys.exit(run(sys.argv[1:]))"]
@@ -93,7 +93,7 @@ class Archived(Installation):
         hand_over(data)
         options = ["-D", data, "-k", data, "-p", "5432", "-c", "listen_addresses=", "-c", "shared_buffers=16MB"]
         words, log = [self.stack.postgres.bin / "postgres", *options], data.parent / "log"
-        server = spawn(Command("copy", words, log, bare_environment(data), data, unprivileged=True))
+        server = spawn(ServerCommand("copy", words, log, bare_environment(data), data, unprivileged=True))
         copy, url = Installation(data.parent), self.setting("hot_pg_url")
         there = f"{url.rpartition('@')[0]}@/trading?host={data}"
         (copy.directory / ".env").write_text((self.directory / ".env").read_text().replace(url, there))

@@ -9,7 +9,7 @@ import pytest
 from tests.together.archived import archived
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.standby import Standby
+from tiering.embedded.standby import StandbyPostgres
 
 pytestmark = pytest.mark.slow
 
@@ -156,7 +156,9 @@ def test_a_recovered_server_keeps_no_recovery_settings_and_gets_a_standby(site):
     other = Stack(site.directory / "other", {"postgres"})
     other.state.copy_secrets(site.stack.state)
     port = site.stack.state.port("postgres")
-    other._services["postgres"] = standby = Standby(other.state, site.stack.postgres, lambda: port, "other", "other")
+    other._services["postgres"] = standby = StandbyPostgres(
+        other.state, site.stack.postgres, lambda: port, "other", "other"
+    )
     with other, standby.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("SELECT array_agg(id ORDER BY id), pg_is_in_recovery() FROM entries")
         assert cursor.fetchall() == [([1, 3], True)]

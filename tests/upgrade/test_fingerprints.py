@@ -13,13 +13,13 @@ from tests.lifecycle.world import NOW, days_ago
 from tests.stores.postgres.pg_tables import connect, make_torture
 from tiering import errors
 from tiering.erasure.api import erase
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.compact import compact
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.lake_file import fetched
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.rehydrate import rehydrate
 from tiering.model import Span, Transition
 from tiering.stores.bson.batches import RawBatch, hash_batches
@@ -98,7 +98,7 @@ def test_cold_units_of_version_1_are_checked_read_merged_compacted_and_erased(pe
     with pytest.raises(errors.FingerprintMismatch):
         rehydrate(stores, people.activity, days[0], days[1], NOW, Span(days=1), "test")
     with pytest.raises(errors.FingerprintMismatch):
-        erase(stores, Person(PERSON), "a request", "test", NOW)
+        erase(stores, DataSubject(PERSON), "a request", "test", NOW)
     store_version_1(people, days[0])
 
     assert len(rehydrate(stores, people.activity, days[0], days[1], NOW, Span(days=1), "test")) == 1
@@ -106,7 +106,7 @@ def test_cold_units_of_version_1_are_checked_read_merged_compacted_and_erased(pe
     people.insert(days[1], 3, each=400)
     people.run()
     assert [unit(people, day).fingerprint.version for day in days] == [1, 2, 2]
-    assert erase(stores, Person(PERSON), "a request", "test", NOW)["complete"]
+    assert erase(stores, DataSubject(PERSON), "a request", "test", NOW)["complete"]
     assert [unit(people, day).fingerprint.version for day in days] == [2, 2, 2]
     assert (problems(people), people.persons_rows()) == ([], 0)
 
@@ -120,7 +120,7 @@ def test_a_compression_that_a_release_began_is_finished(people):
     with stores.warm.transaction("hash", "the unit") as connection:
         old = fingerprint(connection, identifier(unit(people, day).location), columns, people.activity.key, 1)
     [move_id] = world.begin(Transition.COMPRESS)
-    lifecycle.run_moves(stores, [move_id], NOW, "test", [Step.SEAL, Step.CHECK, Step.COPY])
+    lifecycle.run_moves(stores, [move_id], NOW, "test", [MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY])
     store = "UPDATE tiering.move SET details = jsonb_set(details, '{rows}', %s) WHERE state = 'COPIED'"
     change_ledger(people, store, as_released(old))
     assert lifecycle.run_move(stores, move_id, NOW, "test").state == "COMMITTED"

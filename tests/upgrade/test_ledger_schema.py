@@ -19,7 +19,7 @@ from tests.lifecycle.world import own_policies
 from tests.together.installation import Installation, days_ago
 from tiering import errors
 from tiering.monitor.doctor import examine
-from tiering.monitor.plan.doctor import Verdict
+from tiering.monitor.plan.doctor import DoctorVerdict
 from tiering.sql import LEDGER_VERSION
 from tiering.stores.ledger.schema import LedgerDatabase, install_ledger
 from tiering.stores.postgres.connection import Postgres, fetch, lock_name
@@ -169,7 +169,7 @@ def test_a_newer_ledger_is_refused_by_name(fresh_settings, tmp_path):
             in said
         ), words
     assert site.sql("SELECT count(*) FROM tiering.hold") == [(0,)]
-    assert ledger_remark(fresh_settings).verdict is Verdict.PROBLEM
+    assert ledger_remark(fresh_settings).verdict is DoctorVerdict.PROBLEM
 
 
 def test_the_ledger_refuses_a_released_program_but_not_manual_sql(url):

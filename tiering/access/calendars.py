@@ -7,16 +7,16 @@ import logging
 from datetime import UTC, datetime
 
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
-from tiering.access.plan.freshness import Sessions
+from tiering.access.plan.freshness import TradingHours
 
 log = logging.getLogger(__name__)
 
 
-class Calendars:
+class CalendarCache:
     """The calendars built so far. Bound to one event loop."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[str, int], Sessions | None] = {}
+        self._known: dict[tuple[str, int], TradingHours | None] = {}
         self._making: dict[tuple[str, int], asyncio.Task[None]] = {}
 
     @staticmethod
@@ -24,7 +24,7 @@ class Calendars:
         """Return whether a market has a calendar."""
         return market in EXCHANGES
 
-    def sessions(self, market: str, now: datetime) -> Sessions | None:
+    def sessions(self, market: str, now: datetime) -> TradingHours | None:
         """Return a market's sessions; None if it has no calendar or the calendar is still being built."""
         wanted = (market, now.astimezone(UTC).year)
         if wanted in self._known or market not in EXCHANGES:

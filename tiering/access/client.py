@@ -20,16 +20,16 @@ from typing import Any, Literal
 
 from tiering import errors
 from tiering.access.blocking import StoreThreads
-from tiering.access.calendars import Calendars
+from tiering.access.calendars import CalendarCache
 from tiering.access.codec import encode
-from tiering.access.directory import Directory, hot_table, tier_of
+from tiering.access.directory import DatasetDirectory, hot_table, tier_of
 from tiering.access.invalidation import row_key
-from tiering.access.metrics import Calls, Metrics
+from tiering.access.metrics import CallCounter, ClientMetrics
 from tiering.access.plan import keys
 from tiering.access.plan.keys import Key
 from tiering.access.read.by_key import Answer, Budgets, KeyReader, Load
 from tiering.access.read.ranges import make_range
-from tiering.access.read.reader import Reader
+from tiering.access.read.reader import RangeReader
 from tiering.access.read.results import (
     PRICE_COLUMNS,
     SENTIMENT_COLUMNS,
@@ -40,13 +40,13 @@ from tiering.access.read.results import (
     is_for_arrow,
     of_records,
 )
-from tiering.access.read.sessions import Sessions
-from tiering.access.read.sources import Sources
-from tiering.access.read.statements import Parameters
+from tiering.access.read.sessions import SessionStore
+from tiering.access.read.sources import CacheLoaders
+from tiering.access.read.statements import StatementParameters
 from tiering.access.read.tickets import Ticket, TicketStatus
-from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import VALUE, pack_header
-from tiering.access.stores.cache.trust import TRUST_SECONDS, Trust
+from tiering.access.stores.cache.trust import TRUST_SECONDS, CacheTrust
 from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.watch import Watch
@@ -54,7 +54,7 @@ from tiering.access.write.archival import ArchivalWriter
 from tiering.access.write.behind import WriteBehind
 from tiering.access.write.deleting import Deleter
 from tiering.access.write.flushing import JournalFlusher
-from tiering.access.write.replaced import Replaced
+from tiering.access.write.replaced import ReplacedDocuments
 from tiering.access.write.through import STATEMENT_SECONDS, WriteThrough, Written
 from tiering.deletion.plan import Deleted
 from tiering.model import Policies, Tier
@@ -73,9 +73,9 @@ DRAIN_SECONDS, ARCHIVAL_SECONDS = 30.0, 600.0
 class Access:
     """Reads and writes data in any tier. Created by `open_access` and bound to one event loop."""
 
-    def __init__(self, settings: Settings, policies: Policies, budgets: Budgets, metrics: Metrics) -> None:
+    def __init__(self, settings: Settings, policies: Policies, budgets: Budgets, metrics: ClientMetrics) -> None:
         self.metrics, self.budgets, self.policies = metrics, budgets, policies
-        self._calls = Calls(metrics)
+        self._calls = CallCounter(metrics)
         postgres = partial(AsyncPostgres, statement_seconds=STATEMENT_SECONDS, took=self._calls.note_query)
         self.warm = postgres(settings.warm_pg_url, "warm PostgreSQL")
         self.hot = self.warm
@@ -84,22 +84,22 @@ class Access:
         self._bulk = AsyncPostgres(settings.hot_pg_url, "hot PostgreSQL", size=2)
         self._hot_documents = AsyncDocuments(settings.hot_mongo_url, "hot MongoDB")
         self._warm_documents = AsyncDocuments(settings.warm_mongo_url or settings.hot_mongo_url, "warm MongoDB")
-        self.cache = Cache(settings.redis_url)
-        self._directory = Directory(policies, self.hot, self.warm)
-        self.trust = Trust(self.warm, self.cache.set_epoch, self._directory.units_moved)
-        self._calendars = Calendars()
+        self.cache = CacheClient(settings.redis_url)
+        self._directory = DatasetDirectory(policies, self.hot, self.warm)
+        self.trust = CacheTrust(self.warm, self.cache.set_epoch, self._directory.units_moved)
+        self._calendars = CalendarCache()
         self._reading = KeyReader(self.cache, self.trust, metrics, budgets, self._calendars)
-        self._sessions = Sessions(self.cache, settings.redis_url, metrics)
+        self._sessions = SessionStore(self.cache, settings.redis_url, metrics)
         self.watch = Watch(self.observe, self._reading.log.symbol_reads, self.cache, metrics, self._calls)
         self._blocking = StoreThreads(settings, policies)
         databases, mongo = (self.hot, self.warm), (self._hot_documents, self._warm_documents)
-        self._reader = Reader(self._directory, databases, mongo, self._blocking, self.cache, budgets, self._calls)
+        self._reader = RangeReader(self._directory, databases, mongo, self._blocking, self.cache, budgets, self._calls)
         self._tickets = self._reader.tickets
         self._archival = ArchivalWriter(self._blocking, self._directory, self.cache, metrics)
-        self._sources = Sources(
+        self._sources = CacheLoaders(
             self._directory, databases, self._hot_documents, self._reader, budgets.warm, self._reading.note_volatility
         )
-        replaced = Replaced(self._hot_documents, self._warm_documents)
+        replaced = ReplacedDocuments(self._hot_documents, self._warm_documents)
         self._writing = WriteThrough(
             self.cache, self.trust, self._directory, self._reading, self.hot, self._hot_documents, replaced, metrics
         )
@@ -204,7 +204,7 @@ class Access:
         async def load() -> dict[str, Any] | None:
             rows: Sequence[Any] = ()
             if definition.state != "moves" or definition.time_column not in key:
-                parameters = Parameters()
+                parameters = StatementParameters()
                 tests = " AND ".join(parameters.test(column, [key[column.name]]) for column in shape.typed(shape.key))
                 statement = f"SELECT * FROM {hot_table(definition)} WHERE {tests}"
                 rows = await self.hot.fetch(statement, *parameters.values, seconds=self.budgets.warm, subject=dataset)

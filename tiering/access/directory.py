@@ -63,7 +63,7 @@ _UNITS_OF_RANGE = f"""SELECT {GIVEN_BACK.format("$4", "$1")}, ARRAY(
 
 
 @dataclass(frozen=True)
-class Shape:
+class TableShape:
     """The columns of a hot table, in order.
 
     Attributes:
@@ -124,14 +124,14 @@ class UnitLocation:
         return self.tier is Tier.COLD and self.storage_class == StorageClass.DEEP_ARCHIVE
 
 
-class Directory:
+class DatasetDirectory:
     """Caches table shapes and unit locations until they are invalidated. Bound to one event loop."""
 
     def __init__(self, policies: Policies, hot: AsyncPostgres, ledger: AsyncPostgres) -> None:
         self.policies = policies
         self._hot, self._ledger = hot, ledger
         self._datasets = {dataset.name: dataset for dataset in policies.datasets}
-        self._shapes: dict[str, Shape] = {}
+        self._shapes: dict[str, TableShape] = {}
         self._whole_views: dict[str, str] = {}
         self._position: int | None = None
         self._locations: dict[str, list[UnitLocation]] | None = None
@@ -158,7 +158,7 @@ class Directory:
             raise errors.PermanentError("read", name, "it is a dataset of files", "Use `tiering objects`.")
         return dataset
 
-    async def shape(self, dataset: Dataset, seconds: float) -> Shape:
+    async def shape(self, dataset: Dataset, seconds: float) -> TableShape:
         """Return the shape of a dataset's hot table. Raises NotFound if the table does not exist yet."""
         shape = self._shapes.get(dataset.name)
         if shape is None:
@@ -172,11 +172,11 @@ class Directory:
                 raise errors.NotFound("describe", table, "no such table, or no primary key", "Run `tiering install`.")
             writable = tuple((row[0], row[1]) for row in columns if not row[6])
             types = tuple(ColumnType(*row[:6]) for row in columns)
-            shape = Shape(writable, tuple(row[0] for row in key), types, columns[0][7])
+            shape = TableShape(writable, tuple(row[0] for row in key), types, columns[0][7])
             self._shapes[dataset.name] = shape
         return shape
 
-    async def live_columns(self, dataset: Dataset, shape: Shape, seconds: float) -> Set[str]:
+    async def live_columns(self, dataset: Dataset, shape: TableShape, seconds: float) -> Set[str]:
         """Return the hot table's columns that the `live` views show correctly.
 
         After an ALTER TABLE, the views keep their old columns until the next run. If columns were only appended, the

@@ -16,12 +16,12 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.access.plan.histogram import step_of
-from tiering.access.plan.reports import DATABASE, Report
+from tiering.access.plan.reports import DATABASE, ClientReport
 
 _SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
 
 
-class Latencies(Collector):
+class LatencyHistogram(Collector):
     """The histogram `tiering_access_seconds`. The library's takes two locks per value, a fifth of a buffered write."""
 
     _labelnames = ("path",)
@@ -49,7 +49,7 @@ class Latencies(Collector):
         return [family]
 
 
-class Metrics:
+class ClientMetrics:
     """The metrics `tiering_access_…`. Two clients in one process need separate registries or one shared Metrics."""
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
@@ -57,7 +57,7 @@ class Metrics:
         counter, gauge = partial(PrometheusCounter, registry=self.registry), partial(Gauge, registry=self.registry)
         histogram = partial(Histogram, buckets=_SECONDS, registry=self.registry)
         self.reads = counter("tiering_access_reads", "Reads by key kind and outcome.", ["kind", "outcome"])
-        self.seconds = Latencies()
+        self.seconds = LatencyHistogram()
         self.registry.register(self.seconds)
         self.errors = counter("tiering_access_errors", "Calls that timed out or found a store unavailable.", ["path"])
         self.hit_seconds = histogram("tiering_access_hit_seconds", "Cache hit latency, sampled 1 in 64.")
@@ -71,10 +71,10 @@ class Metrics:
         self.used_bytes = gauge("tiering_access_used_bytes", "Memory used by Redis.")
 
 
-class Calls:
+class CallCounter:
     """Counts calls and queries since the last report. Bound to one event loop."""
 
-    def __init__(self, metrics: Metrics) -> None:
+    def __init__(self, metrics: ClientMetrics) -> None:
         self._metrics = metrics
         self._reads: dict[str, int] = {}
         self._errors: Counter[str] = Counter()
@@ -100,7 +100,7 @@ class Calls:
         """Record a database query's latency, including the wait for a connection."""
         self.note(f"{DATABASE} {database}", seconds)
 
-    def take(self) -> Report | None:
+    def take(self) -> ClientReport | None:
         """Return and reset the counts; None if there was no activity."""
         reads: Counter[str] = Counter()
         for family in self._metrics.reads.collect():
@@ -109,7 +109,7 @@ class Calls:
                     reads[sample.labels["outcome"]] += int(sample.value)
         new = {outcome: count - self._reads.get(outcome, 0) for outcome, count in reads.items()}
         self._reads = dict(reads)
-        report = Report({name: count for name, count in new.items() if count}, self._errors, dict(self._times))
+        report = ClientReport({name: count for name, count in new.items() if count}, self._errors, dict(self._times))
         self._errors, self._times = Counter(), defaultdict(Counter)
         return report if report.reads or report.times else None
 
@@ -119,7 +119,7 @@ class _TimedCall:
 
     __slots__ = ("_began", "_calls", "_path")
 
-    def __init__(self, calls: Calls, path: str) -> None:
+    def __init__(self, calls: CallCounter, path: str) -> None:
         self._calls, self._path = calls, path
 
     def __enter__(self) -> None:

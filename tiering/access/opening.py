@@ -11,7 +11,7 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 from prometheus_client import CollectorRegistry
 
 from tiering.access.client import DRAIN_SECONDS, Access
-from tiering.access.metrics import Metrics
+from tiering.access.metrics import ClientMetrics
 from tiering.access.read.by_key import Budgets
 from tiering.context import load_policies
 from tiering.model import Policies
@@ -51,7 +51,7 @@ async def open_access(
         from tiering.access.tracing import TracedAccess  # deferred: it imports OpenTelemetry
 
         kind = TracedAccess
-    access = kind(chosen, known, budgets or Budgets(), Metrics(registry))
+    access = kind(chosen, known, budgets or Budgets(), ClientMetrics(registry))
     try:
         await access.start()
         yield access

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 from pydantic import SecretStr
 
-from tiering.access.plan.sessions import TOLERANCE, Shift, group_ranges, plan_rebalance, tags
+from tiering.access.plan.sessions import TOLERANCE, SessionRangeMove, group_ranges, plan_rebalance, tags
 from tiering.model.hash_slots import SLOTS, slot_of
 from tiering.stores.redis import slots as redis_slots
 from tiering.stores.redis.slots import read_topology
-from tiering.stores.redis.topology import Master, Topology
+from tiering.stores.redis.topology import ClusterMaster, ClusterTopology
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class RangeGroup:
 
 
 @dataclass(frozen=True, slots=True)
-class Rebalanced:
+class RebalanceResult:
     """The result of a rebalance or a dry run.
 
     Attributes:
@@ -44,7 +44,7 @@ class Rebalanced:
 
     measure: str
     loads: dict[str, float]
-    shifts: tuple[Shift, ...]
+    shifts: tuple[SessionRangeMove, ...]
     finished: tuple[int, ...] = ()
     keys: int = 0
 
@@ -70,7 +70,7 @@ def show(url: SecretStr) -> list[RangeGroup]:
 
 def rebalance(
     url: SecretStr, wait: Callable[[], object], *, tolerance: float = TOLERANCE, dry_run: bool = False
-) -> Rebalanced:
+) -> RebalanceResult:
     """Move user ranges, online, away from masters whose load exceeds the mean by more than `tolerance`.
 
     The load is measured while `wait` runs.
@@ -80,7 +80,7 @@ def rebalance(
     """
     topology, finished, count = redis_slots.settled_topology(url, dry_run=dry_run)
     if not topology.is_cluster:
-        return Rebalanced("keys", {}, ())
+        return RebalanceResult("keys", {}, ())
     masters = {_name(master): master for master in topology.masters}
     owners = [_name(master) for master in redis_slots.slot_owners(topology)]
     measure, loads = _measured(url, topology, wait)
@@ -94,10 +94,10 @@ def rebalance(
     shifts = plan_rebalance([owners[slot] for slot in ranges], [loads[slot] for slot in ranges], others, tolerance)
     if not dry_run:
         count += redis_slots.move_slots(url, [(s.slot, masters[s.source], masters[s.target]) for s in shifts])
-    return Rebalanced(measure, totals, shifts, finished, count)
+    return RebalanceResult(measure, totals, shifts, finished, count)
 
 
-def _measured(url: SecretStr, topology: Topology, wait: Callable[[], object]) -> tuple[str, list[float]]:
+def _measured(url: SecretStr, topology: ClusterTopology, wait: Callable[[], object]) -> tuple[str, list[float]]:
     """Measure each slot's CPU time while `wait` runs. Without slot statistics, count its keys instead."""
     with redis_slots.measuring(url, topology) as has_statistics:
         if has_statistics:
@@ -108,5 +108,5 @@ def _measured(url: SecretStr, topology: Topology, wait: Callable[[], object]) ->
     return "keys", list(map(float, redis_slots.key_counts(url, topology, range(SLOTS))))
 
 
-def _name(master: Master | None) -> str:
+def _name(master: ClusterMaster | None) -> str:
     return master.address if master else "nobody"

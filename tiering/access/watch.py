@@ -8,11 +8,11 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 
 from tiering import errors
-from tiering.access.metrics import Calls, Metrics
+from tiering.access.metrics import CallCounter, ClientMetrics
 from tiering.access.plan.reports import FIELD, LENGTH_MAX, STREAM
-from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.memory import read_memory
-from tiering.stores.redis.heat import HeatCounters, Touch
+from tiering.stores.redis.heat import HeatCounters, HeatTouch
 
 SECONDS = 10.0
 CLOSE_SECONDS = 0.2
@@ -26,7 +26,12 @@ class Watch:
     """Runs every SECONDS and once more on close, clearing `symbol_reads` each time. Bound to one event loop."""
 
     def __init__(
-        self, observe: Callable[[], None], symbol_reads: dict[str, int], cache: Cache, metrics: Metrics, calls: Calls
+        self,
+        observe: Callable[[], None],
+        symbol_reads: dict[str, int],
+        cache: CacheClient,
+        metrics: ClientMetrics,
+        calls: CallCounter,
     ) -> None:
         self._observe, self._symbol_reads, self._cache, self._metrics = observe, symbol_reads, cache, metrics
         self._calls = calls
@@ -58,7 +63,7 @@ class Watch:
         self._symbol_reads.clear()
         if symbol_reads:
             command = self._heat.command(
-                Touch(HEAT_NAME, datetime.now(UTC), symbols=symbol_reads, weight=sum(symbol_reads.values()))
+                HeatTouch(HEAT_NAME, datetime.now(UTC), symbols=symbol_reads, weight=sum(symbol_reads.values()))
             )
             server = await self._cache.master_of(command[3])
             await server.call(*command)

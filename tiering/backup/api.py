@@ -180,7 +180,7 @@ def take_if_changed(
 def retain(
     settings: Settings, catalogue: Catalogue, now: datetime, owner: str, *, apply: bool, store: StoreName | None = None,
     progress: Callable[[int], None] = lambda _: None, expire_unreadable: bool = False,
-) -> list[retention.Retained]:  # fmt: skip
+) -> list[retention.RetentionResult]:  # fmt: skip
     """Apply the retention rules of the policy file. Without `apply`, only report what would expire."""
     strategy = strategy_of(settings)
     return retention.retain(

@@ -21,7 +21,7 @@ from tiering.settings import load_settings, read_policies
 POLICY_SECONDS = 5.0
 
 
-class Archiver(Service):
+class ArchiverSupervisor(Service):
     """Runs the service that `make` returns while the store has a server and `log: continuous`, and idles otherwise.
 
     The policy file is read again every `POLICY_SECONDS`. An unreadable or invalid one never stops the archiving.

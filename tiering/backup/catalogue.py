@@ -26,7 +26,7 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from tiering.backup.lease import EXPIRES_AFTER, Lease, take
+from tiering.backup.lease import EXPIRES_AFTER, BackupLease, take
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import vault_of
 from tiering.errors import (
@@ -87,7 +87,7 @@ def no_progress(*_: object) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class CheckRecord:
     """The outcome of one check of a backup, parsed from the record's name."""
 
     state: BackupState
@@ -96,7 +96,7 @@ class Record:
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class ListedBackup:
     """A backup as described by the names of its records, before any of them is read."""
 
     store: StoreName
@@ -104,7 +104,7 @@ class Listed:
     backup_id: str
     is_uploaded: bool
     is_removed: bool
-    records: tuple[Record, ...]
+    records: tuple[CheckRecord, ...]
 
     @property
     def exists(self) -> bool:
@@ -134,7 +134,7 @@ class Catalogue:
     vault: Vault
     expires_after: timedelta = EXPIRES_AFTER
     awaits_expiry: bool = False
-    _held: dict[tuple[StoreName, str], Lease] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _held: dict[tuple[StoreName, str], BackupLease] = field(default_factory=dict, init=False, repr=False, compare=False)
     _read: dict[str, Backup] = field(default_factory=dict, init=False, repr=False, compare=False)
     _has_warned: threading.Event = field(default_factory=threading.Event, init=False, repr=False, compare=False)
 
@@ -236,7 +236,7 @@ class Catalogue:
             raise NotFound("find", f"{store}/{source}", cause, _HINT)
         return usable
 
-    def listed(self, store: StoreName | None = None, source: str | None = None) -> list[Listed]:
+    def listed(self, store: StoreName | None = None, source: str | None = None) -> list[ListedBackup]:
         """List backups by the names of their records, including expired and unreadable ones."""
         prefix = RECORDS + (f"{store}/" + (f"{source}/" if source else "") if store else "")
         names_by_backup: dict[tuple[str, str, str], list[str]] = {}
@@ -310,7 +310,7 @@ class Catalogue:
         ]
 
     @contextmanager
-    def lease(self, store: StoreName, source: str, owner: str, now: datetime) -> Iterator[Lease]:
+    def lease(self, store: StoreName, source: str, owner: str, now: datetime) -> Iterator[BackupLease]:
         """Hold the exclusive lease on a source, which a thread renews until exit.
 
         Raises:
@@ -327,27 +327,27 @@ class Catalogue:
             finally:
                 del self._held[key]
 
-    def mark_removed(self, listed: Listed, reason: str, now: datetime) -> None:
+    def mark_removed(self, listed: ListedBackup, reason: str, now: datetime) -> None:
         """Mark a backup as expired, which hides it from all readers. Its objects are deleted afterwards."""
         record = {"reason": reason, "at": now.isoformat()}
         with suppress(AlreadyExists):
             self.vault.put(listed.place + REMOVED, json.dumps(record, sort_keys=True).encode())
 
-    def _entry(self, listed: Listed) -> CatalogueEntry:
+    def _entry(self, listed: ListedBackup) -> CatalogueEntry:
         name = listed.place + UPLOADED
         backup = self._read.get(name)
         if backup is None:
             backup = self._read.setdefault(name, _from_json(self.vault.read(name), name))
         return self._with_state(backup, listed.records)
 
-    def _entry_or_placeholder(self, listed: Listed) -> CatalogueEntry:
+    def _entry_or_placeholder(self, listed: ListedBackup) -> CatalogueEntry:
         try:
             return self._entry(listed)
         except (CorruptCopy, KeyMissing) as exc:
             problem = f"record cannot be read: {exc}"
             return CatalogueEntry(_unreadable(listed), BackupState.FAILED, None, problem, isinstance(exc, KeyMissing))
 
-    def _with_state(self, backup: Backup, records: tuple[Record, ...]) -> CatalogueEntry:
+    def _with_state(self, backup: Backup, records: tuple[CheckRecord, ...]) -> CatalogueEntry:
         """Return the highest state reached. A failure overrides it until a later test restore succeeds."""
         state, proven_at, problem = BackupState.UPLOADED, None, ""
         for record in records:
@@ -360,7 +360,7 @@ class Catalogue:
                 state = record.state
         return CatalogueEntry(backup, state, proven_at, problem)
 
-    def _check(self, record: Record) -> dict[str, object]:
+    def _check(self, record: CheckRecord) -> dict[str, object]:
         check = parse_json(self.vault.read(record.name), "read", record.name)
         if not isinstance(check, dict) or not {"details", "problem"} <= check.keys():
             raise CorruptCopy("read", record.name, "it is not the record of a check", _HINT)
@@ -426,19 +426,19 @@ def _log_range(store: StoreName, source: str, stat: ObjectStat) -> LogRange:
     return LogRange(store, source, history, int(timeline, 16), *span, stored=stored, stored_at=stat.modified_at)
 
 
-def _listed(store: StoreName, source: str, backup_id: str, names: list[str]) -> Listed:
+def _listed(store: StoreName, source: str, backup_id: str, names: list[str]) -> ListedBackup:
     place = _place(store, source, backup_id)
     records = [
-        Record(BackupState(state), datetime.strptime(at, _RECORD_TIME).replace(tzinfo=UTC), place + name)
+        CheckRecord(BackupState(state), datetime.strptime(at, _RECORD_TIME).replace(tzinfo=UTC), place + name)
         for name in names
         for state, dash, at in [name.partition("-")]
         if dash
     ]
     records.sort(key=lambda record: (record.at, _RANKS[record.state]))
-    return Listed(store, source, backup_id, UPLOADED in names, REMOVED in names, tuple(records))
+    return ListedBackup(store, source, backup_id, UPLOADED in names, REMOVED in names, tuple(records))
 
 
-def _unreadable(listed: Listed) -> Backup:
+def _unreadable(listed: ListedBackup) -> Backup:
     """Build a placeholder from the id of a backup whose record cannot be read."""
     begun = began_at(listed.backup_id)
     kind = BackupKind(listed.backup_id.split("-")[1])

@@ -32,7 +32,7 @@ _READ_AHEAD = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class ChunkRange:
     """A byte range of a chunk. `chunk` is an index into the backup's chunk table."""
 
     chunk: int
@@ -74,9 +74,9 @@ class ChunkWriter:
             for future in waiting:
                 self._add(future.result())
 
-    def locate(self, ranges: Sequence[tuple[int, int]]) -> list[tuple[Piece, ...]]:
+    def locate(self, ranges: Sequence[tuple[int, int]]) -> list[tuple[ChunkRange, ...]]:
         """Map (offset, length) ranges of the stream, sorted by offset, to pieces of chunks."""
-        located: list[tuple[Piece, ...]] = []
+        located: list[tuple[ChunkRange, ...]] = []
         number = 0
         for begin, length in ranges:
             while number < len(self._ends) and self._ends[number] <= begin:
@@ -84,12 +84,12 @@ class ChunkWriter:
             located.append(self._pieces_from(number, begin, length))
         return located
 
-    def _pieces_from(self, number: int, begin: int, length: int) -> tuple[Piece, ...]:
+    def _pieces_from(self, number: int, begin: int, length: int) -> tuple[ChunkRange, ...]:
         pieces, end = [], begin + length
         while begin < end:
             at = self._ends[number] - self.table[number].size_bytes
             last = min(end, self._ends[number])
-            pieces.append(Piece(number, begin - at, last - begin))
+            pieces.append(ChunkRange(number, begin - at, last - begin))
             begin, number = last, number + 1
         return tuple(pieces)
 
@@ -134,7 +134,7 @@ class ChunkReader:
     def __exit__(self, *_: object) -> None:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    def read(self, pieces: Iterable[Piece]) -> Iterator[bytes]:
+    def read(self, pieces: Iterable[ChunkRange]) -> Iterator[bytes]:
         """Yield the bytes of each piece in order."""
         for piece in pieces:
             if not 0 <= piece.chunk < len(self.table):

@@ -54,7 +54,7 @@ class RestoreRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class Restored:
+class RestoredStore:
     """A store that was restored to running scratch servers.
 
     Attributes:
@@ -148,18 +148,18 @@ class StoreBackups(ABC):
         return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl() if "://" in place else place
 
     @abstractmethod
-    def restore_to_scratch(self, at: datetime) -> AbstractContextManager[Restored]:
+    def restore_to_scratch(self, at: datetime) -> AbstractContextManager[RestoredStore]:
         """Restore to a point in time on isolated scratch servers, which are stopped on exit. Raises as `restore`."""
 
     @abstractmethod
-    def check(self, restored: Restored) -> Sequence[Defect]:
+    def check(self, restored: RestoredStore) -> Sequence[Defect]:
         """Run the store's consistency checks on a scratch restore, and compare it with what the backup recorded."""
 
-    def heartbeats(self, restored: Restored, site: Mapping[str, str]) -> list[Beat] | None:
+    def heartbeats(self, restored: RestoredStore, site: Mapping[str, str]) -> list[Beat] | None:
         """Read the heartbeats of a scratch restore; return None if this store has none."""
         return None
 
-    def shapes(self, restored: Restored, site: Mapping[str, str]) -> Mapping[str, Mapping[str, str]]:
+    def shapes(self, restored: RestoredStore, site: Mapping[str, str]) -> Mapping[str, Mapping[str, str]]:
         """Describe the schemas of a scratch restore, under the names that a drill uses for those of the primary."""
         return {}
 

@@ -19,7 +19,7 @@ from datetime import datetime, timedelta
 from tiering.embedded.processes import has_exited, identify_self
 from tiering.errors import AlreadyExists, KeyMissing, PermanentError, TransientError
 from tiering.stores.activity import ignore_this_thread
-from tiering.stores.epochs import CLOSED, HELD, Epochs, Records
+from tiering.stores.epochs import CLOSED, HELD, EpochLog, RecordStore
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ _TAKEN_OVER = "the lease expired, and another process took it over"
 
 
 @dataclass
-class Lease:
+class BackupLease:
     """An exclusive lease that lasts as long as it is renewed.
 
     Attributes:
@@ -41,7 +41,7 @@ class Lease:
         epoch: increases with every holder.
     """
 
-    epochs: Epochs
+    epochs: EpochLog
     owner: str
     since: datetime
     epoch: int
@@ -113,8 +113,14 @@ class Lease:
 
 @contextmanager
 def take(
-    records: Records, subject: str, owner: str, now: datetime, expires_after: timedelta, *, awaits_expiry: bool = False
-) -> Iterator[Lease]:
+    records: RecordStore,
+    subject: str,
+    owner: str,
+    now: datetime,
+    expires_after: timedelta,
+    *,
+    awaits_expiry: bool = False,
+) -> Iterator[BackupLease]:
     """Acquire the lease on `subject`, renew it in a thread, and release it on exit.
 
     With `awaits_expiry`, a lease that is held is refused only once its holder has renewed it, and so is known to be
@@ -123,10 +129,10 @@ def take(
     Raises:
         LeaseHeld: another process holds it and has renewed it within `expires_after`.
     """
-    epochs = Epochs(records, subject, _HINT)
+    epochs = EpochLog(records, subject, _HINT)
     if awaits_expiry:
         _await_renewal_or_expiry(epochs, expires_after)
-    lease = Lease(epochs, owner, now, _free_epoch(epochs, expires_after))
+    lease = BackupLease(epochs, owner, now, _free_epoch(epochs, expires_after))
     epochs.enter(lease.epoch, owner, now, lease.token, identify_self())
     stop = threading.Event()
     every = max(expires_after / _RENEWALS_PER_EXPIRY, _RENEWAL_INTERVAL_MIN)
@@ -140,7 +146,7 @@ def take(
         lease.release()
 
 
-def _await_renewal_or_expiry(epochs: Epochs, expires_after: timedelta) -> None:
+def _await_renewal_or_expiry(epochs: EpochLog, expires_after: timedelta) -> None:
     epoch, objects = epochs.newest()
     if not objects or CLOSED in objects or not (holder := _find_holder(epochs, epoch, expires_after)):
         return
@@ -153,7 +159,7 @@ def _await_renewal_or_expiry(epochs: Epochs, expires_after: timedelta) -> None:
             return
 
 
-def _free_epoch(epochs: Epochs, expires_after: timedelta) -> int:
+def _free_epoch(epochs: EpochLog, expires_after: timedelta) -> int:
     """Return the epoch for the next holder, closing that of an expired lease first."""
     epoch, objects = epochs.newest()
     if objects and CLOSED not in objects:
@@ -163,7 +169,7 @@ def _free_epoch(epochs: Epochs, expires_after: timedelta) -> int:
     return epoch + 1
 
 
-def _find_holder(epochs: Epochs, epoch: int, expires_after: timedelta) -> str:
+def _find_holder(epochs: EpochLog, epoch: int, expires_after: timedelta) -> str:
     """Say who holds an epoch; empty if it is closed or has expired, or if its holder has exited."""
     state = epochs.state(epoch)
     silent_for = state.silent_for()

@@ -37,7 +37,7 @@ _MEMORY_BYTES = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Copied:
+class VaultCopyResult:
     """The result of a copy: the objects and bytes that were written, and the objects that were there already."""
 
     objects: int
@@ -88,7 +88,7 @@ def _is_local(url: str) -> bool:
 
 def copy(
     source: BackupObjects, target: BackupObjects, scratch_dir: Path | None, progress: Callable[[int], None]
-) -> Copied:
+) -> VaultCopyResult:
     """Prepare `target`, and copy to it every object that it lacks. Idempotent; nothing is deleted or decrypted.
 
     Raises:
@@ -107,7 +107,7 @@ def copy(
             for size in lanes.map(partial(_copy_object, source, target, scratch_dir), batch):
                 sizes += [] if size is None else [size]
                 progress(1)
-    return Copied(len(sizes), sum(sizes), len(listed) - len(missing))
+    return VaultCopyResult(len(sizes), sum(sizes), len(listed) - len(missing))
 
 
 def _in_order(stats: Sequence[ObjectStat]) -> Iterator[list[ObjectStat]]:

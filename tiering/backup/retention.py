@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
-from tiering.backup.catalogue import REMOVED, Catalogue, Listed, began_at
+from tiering.backup.catalogue import REMOVED, Catalogue, ListedBackup, began_at
 from tiering.backup.chunks import place_of
 from tiering.backup.clock import ClockRecords
 from tiering.backup.plan.clock import redate, times_of
@@ -33,7 +33,7 @@ _DELETE_BATCH = 500
 
 
 @dataclass(frozen=True, slots=True)
-class Retained:
+class RetentionResult:
     """What retention did, or would do, for one source.
 
     Attributes:
@@ -50,7 +50,7 @@ class Retained:
 
 
 @dataclass(frozen=True)
-class _Sweep:
+class _RetentionRun:
     catalogue: Catalogue
     now: datetime
     progress: Callable[[int], None]
@@ -67,13 +67,13 @@ def retain(
     store: StoreName | None = None,
     progress: Callable[[int], None] = lambda _: None,
     expire_unreadable: bool = False,
-) -> list[Retained]:
+) -> list[RetentionResult]:
     """Evaluate the retention rules for every source in the catalogue, and with `apply` delete what has expired.
 
     Idempotent, and safe to run at any time. A store that the strategy does not mention keeps everything. Backups whose
     key is missing are kept, unless `expire_unreadable` is set.
     """
-    sweep = _Sweep(catalogue, now, progress, expire_unreadable)
+    sweep = _RetentionRun(catalogue, now, progress, expire_unreadable)
     results = []
     for rules in strategy.stores:
         if store in (None, rules.store):
@@ -82,14 +82,14 @@ def retain(
     for other in (one for one in StoreName if store in (None, one) and strategy.of(one) is None):
         for source in sorted({listed.source for listed in catalogue.listed(other) if listed.exists}):
             entries, logs = catalogue.all_entries(other, source), catalogue.logs(other, source)
-            results.append(Retained(keep_all(other, source, entries, logs, now)))
+            results.append(RetentionResult(keep_all(other, source, entries, logs, now)))
     if apply:
         _discard(sweep, past_epoch_names(catalogue.vault, now - LEFTOVER_AFTER))
         catalogue.vault.drop_unfinished(now - LEFTOVER_AFTER)
     return results
 
 
-def _retain(sweep: _Sweep, strategy: StoreStrategy, source: str, owner: str, apply: bool) -> Retained:
+def _retain(sweep: _RetentionRun, strategy: StoreStrategy, source: str, owner: str, apply: bool) -> RetentionResult:
     if not apply:
         return _plan(sweep, strategy, source)
     try:
@@ -104,7 +104,7 @@ def _retain(sweep: _Sweep, strategy: StoreStrategy, source: str, owner: str, app
         return replace(_plan(sweep, strategy, source), skipped=str(exc))
 
 
-def _plan(sweep: _Sweep, strategy: StoreStrategy, source: str) -> Retained:
+def _plan(sweep: _RetentionRun, strategy: StoreStrategy, source: str) -> RetentionResult:
     entries = sweep.catalogue.all_entries(strategy.store, source)
     logs = sweep.catalogue.logs(strategy.store, source)
     clock = ClockRecords(sweep.catalogue.vault, strategy.store, source)
@@ -116,10 +116,10 @@ def _plan(sweep: _Sweep, strategy: StoreStrategy, source: str) -> Retained:
     )  # fmt: skip
     kept = [verdict.entry for verdict in plan.backups if verdict.is_kept]
     leftovers = _leftovers(sweep, strategy.store, source)
-    return Retained(plan, (*leftovers, *_unreferenced_chunks(sweep, strategy.store, source, kept)))
+    return RetentionResult(plan, (*leftovers, *_unreferenced_chunks(sweep, strategy.store, source, kept)))
 
 
-def _record_run(sweep: _Sweep, plan: RetentionPlan) -> None:
+def _record_run(sweep: _RetentionRun, plan: RetentionPlan) -> None:
     """Record what later runs cannot tell from the backups that remain."""
     catalogue, where = sweep.catalogue, (plan.store, plan.source)
     clock = ClockRecords(catalogue.vault, *where)
@@ -130,7 +130,7 @@ def _record_run(sweep: _Sweep, plan: RetentionPlan) -> None:
         record_primary(catalogue, *where)
 
 
-def _forks(sweep: _Sweep, store: StoreName, source: str) -> dict[tuple[str, int], str]:
+def _forks(sweep: _RetentionRun, store: StoreName, source: str) -> dict[tuple[str, int], str]:
     """Read from the history files where each PostgreSQL timeline branched off."""
     if store is not StoreName.POSTGRESQL:
         return {}
@@ -142,7 +142,7 @@ def _forks(sweep: _Sweep, store: StoreName, source: str) -> dict[tuple[str, int]
     }
 
 
-def _leftovers(sweep: _Sweep, store: StoreName, source: str) -> Iterable[str]:
+def _leftovers(sweep: _RetentionRun, store: StoreName, source: str) -> Iterable[str]:
     """Yield the objects of old backups that were never published."""
     known = {listed.backup_id for listed in sweep.catalogue.listed(store, source) if listed.exists}
     before = sweep.now - LEFTOVER_AFTER
@@ -153,7 +153,9 @@ def _leftovers(sweep: _Sweep, store: StoreName, source: str) -> Iterable[str]:
             yield stat.key
 
 
-def _unreferenced_chunks(sweep: _Sweep, store: StoreName, source: str, kept: Sequence[CatalogueEntry]) -> Iterable[str]:
+def _unreferenced_chunks(
+    sweep: _RetentionRun, store: StoreName, source: str, kept: Sequence[CatalogueEntry]
+) -> Iterable[str]:
     """Yield the chunks that no kept backup references; none while a record is unreadable, as it may reference any."""
     if any(not entry.backup.objects for entry in kept):
         return
@@ -163,7 +165,7 @@ def _unreferenced_chunks(sweep: _Sweep, store: StoreName, source: str, kept: Seq
             yield stat.key
 
 
-def _apply(sweep: _Sweep, planned: Retained) -> Retained:
+def _apply(sweep: _RetentionRun, planned: RetentionResult) -> RetentionResult:
     plan, freed = planned.plan, 0
     by_id = {listed.backup_id: listed for listed in sweep.catalogue.listed(plan.store, plan.source)}
     for half_removed in (listed for listed in by_id.values() if listed.is_removed):
@@ -179,7 +181,7 @@ def _apply(sweep: _Sweep, planned: Retained) -> Retained:
     return replace(planned, is_applied=True, freed_bytes=freed)
 
 
-def _destroy(sweep: _Sweep, listed: Listed) -> int:
+def _destroy(sweep: _RetentionRun, listed: ListedBackup) -> int:
     """Delete a backup that is marked REMOVED: first its data, then its records, then the mark."""
     vault = sweep.catalogue.vault
     objects = list(vault.names(listed.prefix))
@@ -190,7 +192,7 @@ def _destroy(sweep: _Sweep, listed: Listed) -> int:
     return sum(stat.size for stat in objects)
 
 
-def _discard(sweep: _Sweep, names: Sequence[str]) -> None:
+def _discard(sweep: _RetentionRun, names: Sequence[str]) -> None:
     for begin in range(0, len(names), _DELETE_BATCH):
         some = names[begin : begin + _DELETE_BATCH]
         sweep.catalogue.vault.discard(some)

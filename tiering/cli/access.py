@@ -18,8 +18,8 @@ from tiering.model.text import plural
 if TYPE_CHECKING:
     from pydantic import SecretStr
 
-    from tiering.access.preload.plan.model import Prediction
-    from tiering.access.warm.warming import Warmed
+    from tiering.access.preload.plan.model import KeyPrediction
+    from tiering.access.warm.warming import WarmingResult
     from tiering.stores.opening import Stores
 
 MARKETS = ("CN", "HK", "US")
@@ -72,7 +72,7 @@ def warm(
         raise typer.Exit(out.FAILED)
 
 
-def _predicted(stores: Stores, now: datetime) -> tuple[Prediction, ...]:
+def _predicted(stores: Stores, now: datetime) -> tuple[KeyPrediction, ...]:
     from tiering.access.preload import model as preload
 
     try:
@@ -82,7 +82,7 @@ def _predicted(stores: Stores, now: datetime) -> tuple[Prediction, ...]:
         return ()
 
 
-def _show_warmed(runs: list[Warmed], as_json: bool, dry_run: bool) -> None:
+def _show_warmed(runs: list[WarmingResult], as_json: bool, dry_run: bool) -> None:
     """Print the runs. The tables show only the top keys of each; JSON has all."""
     heads = ["key", "bytes", "probability", "reason", "skipped"]
     tables = []

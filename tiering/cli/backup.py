@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tiering.backup.api import ArchiveState
     from tiering.backup.catalogue import Catalogue
     from tiering.model.backup import BackupStrategy, CatalogueEntry
-    from tiering.policy.backups import Due
+    from tiering.policy.backups import BackupDue
     from tiering.settings import Settings
 
 GRACE = timedelta(hours=1)
@@ -321,12 +321,14 @@ def _update_catalogue_table(settings: Settings, catalogue: Catalogue) -> None:
         out.note(f"could not update the table tiering.backup in PostgreSQL: {exc}")
 
 
-def _due(strategy: BackupStrategy, entries: list[CatalogueEntry], now: datetime, store: StoreName | None) -> list[Due]:
+def _due(
+    strategy: BackupStrategy, entries: list[CatalogueEntry], now: datetime, store: StoreName | None
+) -> list[BackupDue]:
     from tiering.policy.backups import due_next
 
     usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
     usable = [backup for backup in usable if not backup.is_dated_after(now)]
-    due: list[Due] = []
+    due: list[BackupDue] = []
     for rules in strategy.stores:
         if store in (None, rules.store):
             begun = [(backup.kind, backup.began_at) for backup in usable if backup.store is rules.store]
@@ -358,7 +360,7 @@ def _entries_table(entries: list[CatalogueEntry], now: datetime) -> out.Table:
     return out.Table("backups", heads, rows, ["parent", "stored", "source", "size", "age"])
 
 
-def _due_table(due: list[Due]) -> out.Table:
+def _due_table(due: list[BackupDue]) -> out.Table:
     rows = [(item.store, item.kind, item.next_at, "MISSING" if item.is_overdue else "") for item in due]
     return out.Table("schedule", ["store", "kind", "next", "previous"], rows)
 

@@ -115,7 +115,7 @@ EXAMPLES = "\n\n\b\nExamples:\n"
 """Separates description and examples in a command's help. The help formatter does not rewrap a paragraph after \\b."""
 
 
-class Commands(Mapping[str, Any]):
+class LazyCommands(Mapping[str, Any]):
     """The commands by name, each imported and built on access."""
 
     def __getitem__(self, name: str) -> Any:
@@ -148,10 +148,10 @@ def _format_help(command: Any) -> list[str]:
     return examples
 
 
-class _Root(TyperGroup):
+class _RootGroup(TyperGroup):
     def __init__(self, **attributes: Any) -> None:
         super().__init__(**attributes)
-        self.commands = Commands()  # type: ignore[assignment]
+        self.commands = LazyCommands()  # type: ignore[assignment]
 
     def list_commands(self, ctx: Any) -> list[str]:
         """List the names without importing the commands, so that completion builds only those that match."""
@@ -168,7 +168,7 @@ class _Root(TyperGroup):
 # No rich markup: importing it takes as long as all the rest of `--help`.
 app = typer.Typer(
     name="tiering",
-    cls=_Root,
+    cls=_RootGroup,
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,

@@ -15,8 +15,8 @@ from tiering.deletion.plan import Deleted, span_of
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.deletion.api import Selection
-    from tiering.deletion.condition import Condition
+    from tiering.deletion.api import SelectedRows
+    from tiering.deletion.condition import DeleteCondition
 
 EXAMPLES = 5
 UNITS_SHOWN_MAX = 40
@@ -49,7 +49,7 @@ def delete(
         tiering delete market_bars --where "symbol = 'APPL'" --reason "typo"
     """
     from tiering.deletion import api
-    from tiering.deletion.condition import Condition
+    from tiering.deletion.condition import DeleteCondition
     from tiering.lifecycle import marks
     from tiering.lifecycle.survey import dataset_named
 
@@ -57,7 +57,7 @@ def delete(
         raise typer.BadParameter("the condition is empty; to delete every row, write `true`", param_hint="--where")
     now = instant(at)
     with opened() as stores:
-        condition = Condition(stores, dataset_named(stores, dataset), where, now)
+        condition = DeleteCondition(stores, dataset_named(stores, dataset), where, now)
         with out.progress(f"search {dataset}"):
             selection = api.select(stores, condition.dataset, condition.find)
         result = selection.summary()
@@ -95,7 +95,7 @@ def _units(verb: str, result: Deleted) -> out.Table:
     return out.Table(title, ["unit", "tier", "rows"], rows)
 
 
-def _preview(condition: Condition, selection: Selection, as_json: bool) -> None:
+def _preview(condition: DeleteCondition, selection: SelectedRows, as_json: bool) -> None:
     result, first = selection.summary(), sorted(selection.keys)[:EXAMPLES]
     examples = condition.examples(EXAMPLES, span_of(first)).to_pylist() if first else []
     tables = [out.Table("the first rows", list(examples[0]), [row.values() for row in examples])] if examples else []
@@ -103,7 +103,7 @@ def _preview(condition: Condition, selection: Selection, as_json: bool) -> None:
     out.emit(document, as_json, _units("would be deleted", result), *tables)
 
 
-def _confirm(condition: Condition, selection: Selection) -> None:
+def _confirm(condition: DeleteCondition, selection: SelectedRows) -> None:
     result = selection.summary()
     with redirect_stdout(sys.stderr):  # stdout is for the result
         _preview(condition, selection, False)

@@ -19,7 +19,7 @@ from tiering.model.text import one_line, plural
 
 if TYPE_CHECKING:
     from tiering.embedded import Stack
-    from tiering.embedded.install.lock import Lock
+    from tiering.embedded.install.lock import PackageLock
     from tiering.embedded.stack import Report
 
 stack_app = typer.Typer(help="Start and stop the embedded servers, without Prefect.", no_args_is_help=True)
@@ -151,9 +151,9 @@ def _find_servers(operation: str, name: str, directory: Path, report: Report) ->
         BadArgument: there is no stack in the directory, or it has no such server.
     """
     from tiering.embedded import SERVICES, Stack
-    from tiering.embedded.state import State
+    from tiering.embedded.state import StackState
 
-    state = State(directory.resolve())
+    state = StackState(directory.resolve())
     if not (services := [service for service in SERVICES if state.program(service)]):
         hint = "Run `tiering up`, or name the stack's directory with --dir."
         raise errors.BadArgument(operation, name, f"there is no embedded stack in {state.directory}", hint)
@@ -329,7 +329,7 @@ def lock(
     _show_lock(solved, "file", file.absolute(), as_json)
 
 
-def _show_lock(lock: Lock, key: str, path: Path, as_json: bool) -> None:
+def _show_lock(lock: PackageLock, key: str, path: Path, as_json: bool) -> None:
     rows = [{"name": one.name, "version": one.version, "license": one.license} for one in lock.servers]
     document = {key: path, "platform": lock.platform, "download_bytes": lock.size, "servers": rows}
     out.emit(document, as_json, out.Table("", ["package", "version", "licence"], [[*row.values()] for row in rows]))

@@ -16,8 +16,8 @@ from tiering.model.text import plural
 
 if TYPE_CHECKING:
     from tiering.erasure.api import ErasurePlan
-    from tiering.erasure.plan import Obstacle, Person
-    from tiering.erasure.proof import Proof
+    from tiering.erasure.plan import DataSubject, ErasureObstacle
+    from tiering.erasure.proof import ErasureProof
     from tiering.stores.opening import Stores
 
 User = Annotated[str, typer.Option("--user", help="The person's ID exactly as stored, or `-` to read it from stdin.")]
@@ -48,9 +48,9 @@ def erase(
         tiering erase --user u-4711 --reason "request of 3 March"
     """
     from tiering.erasure import api
-    from tiering.erasure.plan import Person
+    from tiering.erasure.plan import DataSubject
 
-    person = Person(sys.stdin.readline().strip() if user == "-" else user)
+    person = DataSubject(sys.stdin.readline().strip() if user == "-" else user)
     if not person.name:
         raise typer.BadParameter("the ID is empty", param_hint="--user")
     if not (dry_run or verify or reason.strip()):
@@ -66,7 +66,7 @@ def erase(
             _erase(stores, person, reason, instant(at), except_locked, as_json)
 
 
-def _erase(stores: Stores, person: Person, reason: str, now: datetime, except_locked: bool, as_json: bool) -> None:
+def _erase(stores: Stores, person: DataSubject, reason: str, now: datetime, except_locked: bool, as_json: bool) -> None:
     from tiering.erasure import api
     from tiering.erasure.plan import ErasureRefused
 
@@ -99,12 +99,12 @@ def _show_plan(plan: ErasurePlan, as_json: bool) -> None:
         raise typer.Exit(out.FAILED)
 
 
-def _obstacles(obstacles: tuple[Obstacle, ...]) -> out.Table:
+def _obstacles(obstacles: tuple[ErasureObstacle, ...]) -> out.Table:
     rows = [(o.dataset, o.begin, o.place, o.row_count, o.reason, o.until or "when it is lifted") for o in obstacles]
     return out.Table("holds and locks", ["dataset", "unit", "place", "rows", "reason", "erasable from"], rows)
 
 
-def _show_proof(proof: Proof, as_json: bool) -> None:
+def _show_proof(proof: ErasureProof, as_json: bool) -> None:
     scanned = {
         "object version": proof.objects,
         "table": proof.tables,

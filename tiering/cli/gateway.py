@@ -94,10 +94,10 @@ def status(as_json: Json = False) -> None:
         tiering gateway status
     """
     from tiering.gateway.status import read_status
-    from tiering.gateway.stores.server import Server
+    from tiering.gateway.stores.server import UpstreamServer
     from tiering.settings import load_settings
 
-    with closing(Server(load_settings().platform_url, "tiering status")) as server:
+    with closing(UpstreamServer(load_settings().platform_url, "tiering status")) as server:
         found = read_status(server)
     gateway = out.record("gateway", {"running": found.running, "connections": found.connections, **found.counts})
     heads = ["collection", "in MongoDB", "trimmed", "recalled", "trimmed daily"]

@@ -19,7 +19,7 @@ from tiering.policy.spans import parse_span
 if TYPE_CHECKING:
     from pydantic import SecretStr
 
-    from tiering.onboarding.plan.candidates import Candidate, Saving
+    from tiering.onboarding.plan.candidates import SavingEstimate, TieringCandidate
 
 URLS = ("TIERING_HOT_PG_URL", "TIERING_HOT_MONGO_URL")
 
@@ -92,7 +92,7 @@ def _write(file: Path, text: str) -> None:
         raise errors.BadArgument("write", str(file), exc.strerror or "failed", "Name another file with --out.") from exc
 
 
-def _document(one: Candidate, saving: Saving) -> dict[str, Any]:
+def _document(one: TieringCandidate, saving: SavingEstimate) -> dict[str, Any]:
     findings = [{"source": member.name, **out.plain(finding)} for member in one.family for finding in member.findings]
     return {
         "kind": one.kind,

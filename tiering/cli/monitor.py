@@ -31,17 +31,17 @@ def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
     from tiering.context import load_policies
     from tiering.monitor.doctor import examine
     from tiering.monitor.orchestration import SECRETS, examine_prefect
-    from tiering.monitor.plan.doctor import Verdict
+    from tiering.monitor.plan.doctor import DoctorVerdict
     from tiering.settings import load_settings
 
     with out.progress("checking") as advance:
         remarks = list(examine_prefect(directory))
-        if not any(one.topic == SECRETS and one.verdict is Verdict.PROBLEM for one in remarks):
+        if not any(one.topic == SECRETS and one.verdict is DoctorVerdict.PROBLEM for one in remarks):
             settings = load_settings()
             for remark in examine(settings, load_policies(settings.policies), directory):
                 remarks.append(remark)
                 advance(1, remark.server)
-    problems = [remark for remark in remarks if remark.verdict is Verdict.PROBLEM]
+    problems = [remark for remark in remarks if remark.verdict is DoctorVerdict.PROBLEM]
     rows = [(one.server, one.topic, one.verdict, one.text, one.remedy) for one in remarks]
     heads = ["server", "check", "verdict", "finding", "remedy"]
     out.emit({"remarks": remarks, "problems": len(problems)}, as_json, out.Table("", heads, rows, ["check"]))

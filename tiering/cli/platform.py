@@ -41,12 +41,12 @@ def _deployments(name: str) -> Any:
 
 def _start_compiling(log: Path, report: Report) -> Any:
     """Compile the numba kernels in the background, so that the first flow runs do not each compile them."""
-    from tiering.embedded.processes import Command, inherited_environment, spawn
+    from tiering.embedded.processes import ServerCommand, inherited_environment, spawn
 
     if any(Path(__file__).parents[1].glob(LAST_KERNEL)):
         return None
     report("kernels", "compiling functions for this CPU, once per installation")
-    return spawn(Command("kernels", command_of("tiering.kernels"), log, inherited_environment()))
+    return spawn(ServerCommand("kernels", command_of("tiering.kernels"), log, inherited_environment()))
 
 
 @contextmanager
@@ -320,9 +320,9 @@ def _running_state(directory: Path) -> Any:
         NotFound: no stack is running in the directory.
     """
     from tiering.embedded.processes import is_running
-    from tiering.embedded.state import State
+    from tiering.embedded.state import StackState
 
-    state = State(directory.resolve())
+    state = StackState(directory.resolve())
     if not any(is_running(process) for process in state.processes().values()):
         raise errors.NotFound("find secrets in", str(directory.resolve()), "no stack is running", "Run `tiering up`.")
     return state

@@ -17,7 +17,7 @@ from tiering.model.text import plural
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from tiering.query.export.files import Format
+    from tiering.query.export.files import ExportFormat
 
 STDOUT = Path("-")
 OUT_HELP = (
@@ -75,19 +75,19 @@ def query(
         out.note(f"Warning: {warning}")
 
 
-def _format(path: Path | None, raw: bool, bom: bool, as_json: bool) -> Format | None:
+def _format(path: Path | None, raw: bool, bom: bool, as_json: bool) -> ExportFormat | None:
     """Check the options of --out before the query runs."""
-    from tiering.query.export.files import Format, format_of
+    from tiering.query.export.files import ExportFormat, format_of
 
     if path == STDOUT and as_json:
         raise typer.BadParameter("cannot be combined with `--out -`, which also writes to stdout", param_hint="--json")
-    form = None if path is None else Format() if path == STDOUT else format_of(path)
+    form = None if path is None else ExportFormat() if path == STDOUT else format_of(path)
     if bom and not (form and form.is_delimited):
         raise typer.BadParameter("needs --out with a CSV or TSV file", param_hint="--bom")
     return replace(form, is_raw=raw, has_bom=bom) if form else None
 
 
-def _export(result: pa.Table, path: Path, form: Format, as_json: bool, extra: dict[str, Any]) -> None:
+def _export(result: pa.Table, path: Path, form: ExportFormat, as_json: bool, extra: dict[str, Any]) -> None:
     from tiering.query.export import files
 
     if path == STDOUT:

@@ -17,7 +17,7 @@ from tiering.model.text import plural
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from tiering.recovery.rebuild.plan import Plan
+    from tiering.recovery.rebuild.plan import RebuildPlan
 
 
 def rebuild(
@@ -72,7 +72,7 @@ def rebuild(
         raise typer.Exit(out.DIFFERENCES)
 
 
-def _rows(plan: Plan, details: Mapping[str, str]) -> list[dict[str, object]]:
+def _rows(plan: RebuildPlan, details: Mapping[str, str]) -> list[dict[str, object]]:
     return [
         {"store": step.store, "source": step.source, "at": step.at, "destination": step.destination}
         | {"detail": details.get(step.name, "")}
@@ -80,7 +80,7 @@ def _rows(plan: Plan, details: Mapping[str, str]) -> list[dict[str, object]]:
     ]
 
 
-def _table(title: str, plan: Plan) -> out.Table:
+def _table(title: str, plan: RebuildPlan) -> out.Table:
     from tiering.recovery.rebuild.plan import as_text
 
     rows = [(step.name, as_text(step.at), step.destination) for step in plan.steps]

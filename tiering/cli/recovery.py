@@ -228,9 +228,9 @@ def heartbeat(
         tiering heartbeat
         tiering heartbeat --seconds 60
     """
-    from tiering.recovery.heartbeat import Heartbeat
+    from tiering.recovery.heartbeat import HeartbeatService
 
-    service = Heartbeat(out.note, new_chain, math.inf if seconds is None else seconds)
+    service = HeartbeatService(out.note, new_chain, math.inf if seconds is None else seconds)
     document, rows = run_in_foreground(service), service.rows()
     out.emit(document, as_json, out.Table("heartbeat", ["store", "last", "problem"], rows))
     if any(problem for *_, problem in rows):

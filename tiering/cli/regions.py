@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from pydantic import SecretStr
 
     from tiering.model.regions import Copy, Picture
-    from tiering.regions.mirrors import Mirrors
+    from tiering.regions.mirrors import MirrorService
 
 SHOWN_MAX = 1_000
 
@@ -126,7 +126,7 @@ def _switch(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -
 
 
 def _abort(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
-    from tiering.regions.abort import Abort
+    from tiering.regions.abort import FailoverAbort
     from tiering.regions.config import load_places, read_region_policy
     from tiering.regions.failover import open_failover
     from tiering.regions.servers import fences_of
@@ -134,7 +134,7 @@ def _abort(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) ->
 
     settings = load_settings()
     policy = read_region_policy(settings.policies)
-    abort = Abort(open_failover(settings, policy, to or policy.primary, out.note))
+    abort = FailoverAbort(open_failover(settings, policy, to or policy.primary, out.note))
     plan = abort.plan()
     if dry_run:
         for text in plan.refusals or (plan.outlook, f"To approve: --approve NAME --confirm {plan.phrase!r}"):
@@ -206,11 +206,11 @@ def mirror(
         tiering mirror --once
         tiering mirror --compare --read
     """
-    from tiering.regions.mirrors import Mirrors
+    from tiering.regions.mirrors import MirrorService
 
     if (once and compare) or (read and not compare):
         raise typer.BadParameter("--once cannot be combined with --compare, and --read requires --compare")
-    service = Mirrors(out.note)
+    service = MirrorService(out.note)
     if compare:
         _compare(service, read, as_json)
         return
@@ -225,7 +225,7 @@ def mirror(
         raise typer.Exit(out.FAILED)
 
 
-def _compare(service: Mirrors, read: bool, as_json: bool) -> None:
+def _compare(service: MirrorService, read: bool, as_json: bool) -> None:
     objects, different, shown = 0, 0, []
     with out.progress("comparing") as advance:
         for pair, found in service.compare(read=read):

@@ -56,11 +56,11 @@ def uninstall(
 
 def _has_trimmed(stores: Stores) -> bool:
     from tiering.gateway.status import read_status
-    from tiering.gateway.stores.server import Server
+    from tiering.gateway.stores.server import UpstreamServer
     from tiering.originals.stores.ledger import has_trimmed
     from tiering.settings import load_settings
 
     if (url := load_settings().platform_url) is None:
         return has_trimmed(stores)
-    with closing(Server(url, "tiering")) as server:
+    with closing(UpstreamServer(url, "tiering")) as server:
         return any(one.trimmed or one.scheduled for one in read_status(server).collections)

@@ -15,13 +15,13 @@ from datetime import datetime
 from tiering import errors
 from tiering.deletion import plan
 from tiering.deletion.plan import Deleted, Find
-from tiering.deletion.request import Request, Target, is_same_copy
+from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
 from tiering.deletion.stores import ledger
 from tiering.deletion.unit import EFFECTS, delete_from
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, marks, readable
 from tiering.lifecycle.cache import invalidate_cache
-from tiering.lifecycle.columns import Layout, record_layout
+from tiering.lifecycle.columns import ColumnLayout, record_layout
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.model import Dataset, Form, Tier, Unit
@@ -39,7 +39,7 @@ Keys = Mapping[Unit, set[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class SelectedRows:
     """The rows that a delete has selected.
 
     Attributes:
@@ -73,7 +73,7 @@ def require_deletable(dataset: Dataset) -> None:
         raise errors.BadArgument("delete from", dataset.name, cause, f"Delete from {where}, which reaches every row.")
 
 
-def select(stores: Stores, dataset: Dataset, find: Find) -> Selection:
+def select(stores: Stores, dataset: Dataset, find: Find) -> SelectedRows:
     """Find the rows to delete. Read-only."""
     require_deletable(dataset)
     require_definition(stores, dataset)
@@ -84,14 +84,14 @@ def select(stores: Stores, dataset: Dataset, find: Find) -> Selection:
             parts = tables.hot_and_sealed(connection, dataset)
         bounds = {part.begin: part.end for part in parts if part.is_bounded and part.begin and part.end} | bounds
     known = [Unit(dataset.name, begin, end) for begin, end in sorted(bounds.items())]
-    return Selection(dataset, find, plan.by_unit(dataset, known, find(None)), known, homes)
+    return SelectedRows(dataset, find, plan.by_unit(dataset, known, find(None)), known, homes)
 
 
 def _homes(stores: Stores, dataset: Dataset) -> dict[datetime, UnitRecord]:
     return {record.unit.begin: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
 
 
-def require_unprotected(stores: Stores, selection: Selection, now: datetime) -> None:
+def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime) -> None:
     """Refuse a delete of which any part is forbidden. Read-only.
 
     Raises:
@@ -125,7 +125,7 @@ def _listed(units: Sequence[Unit]) -> str:
 
 def delete(
     stores: Stores,
-    selection: Selection,
+    selection: SelectedRows,
     now: datetime,
     actor: str,
     reason: str = "",
@@ -148,11 +148,11 @@ def delete(
         if any(has_deleted_rows(item.location) for item in stores.ledger.trash(dataset.name)):
             invalidate_cache(stores)  # an earlier delete may have been killed just before it did
         return selection.summary()
-    layouts: dict[Dataset, Layout] = {}
+    layouts: dict[Dataset, ColumnLayout] = {}
     if dataset.form is Form.TABLE:  # now, because the locks of the later transactions would block its queries
         install.install_dataset(stores, dataset)  # the sealed and warm tables need the hot table's present columns
         layouts[dataset] = record_layout(stores, dataset, actor)
-    request = Request(stores, dataset, ledger.new_number(stores.warm), now, actor, reason, layouts.__getitem__)
+    request = DeleteRequest(stores, dataset, ledger.new_number(stores.warm), now, actor, reason, layouts.__getitem__)
     try:
         counts = _delete_in_rounds(request, selection, progress)
         with stores.warm.transaction("delete from", dataset.name) as connection:
@@ -166,7 +166,9 @@ def delete(
     return replace(done, number=request.number, undo_until=until) if done.row_count else done
 
 
-def _delete_in_rounds(request: Request, selection: Selection, progress: Callable[[str], None]) -> Counter[Unit]:
+def _delete_in_rounds(
+    request: DeleteRequest, selection: SelectedRows, progress: Callable[[str], None]
+) -> Counter[Unit]:
     counts, wanted = Counter[Unit](), selection.keys
     for number in range(ROUNDS + 1):
         targets = _targets(request, selection, wanted, is_first=not number)
@@ -191,7 +193,7 @@ def _delete_in_rounds(request: Request, selection: Selection, progress: Callable
     return counts
 
 
-def _targets(request: Request, selection: Selection, wanted: Keys, *, is_first: bool) -> list[Target]:
+def _targets(request: DeleteRequest, selection: SelectedRows, wanted: Keys, *, is_first: bool) -> list[DeleteSelection]:
     """Note the present state of the wanted rows, and keep those that satisfy the condition in that state.
 
     The newest unit comes first, because its rows are the most likely to change.
@@ -199,7 +201,7 @@ def _targets(request: Request, selection: Selection, wanted: Keys, *, is_first: 
     stores, dataset = request.stores, request.dataset
     homes, versions = _homes(stores, dataset), EFFECTS[dataset.form].versions
     targets = [
-        Target(unit, keys, homes.get(unit.begin), versions(request, unit, keys))
+        DeleteSelection(unit, keys, homes.get(unit.begin), versions(request, unit, keys))
         for unit, keys in sorted(wanted.items(), reverse=True)
     ]
     doubtful = {

@@ -30,7 +30,7 @@ _DATED = range((EARLIEST - EPOCH) // _MICROSECOND, (LATEST - EPOCH) // _MICROSEC
 
 
 @dataclass(frozen=True, slots=True)
-class Condition:
+class DeleteCondition:
     """The text of a WHERE clause on a dataset. A read of deep archive requests its restore at `now`."""
 
     stores: Stores

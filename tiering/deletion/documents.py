@@ -15,14 +15,14 @@ from tiering import errors
 from tiering.deletion import plan
 from tiering.deletion.condition import find_in_files
 from tiering.deletion.effects import DeletionEffects
-from tiering.deletion.request import Request, Target
+from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.deletion.stores import ledger as deletes
 from tiering.lifecycle import lake_file, readable
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import places, rehydrate, trash, warm_to_cold
 from tiering.lifecycle.documents.collections import unseen
-from tiering.lifecycle.documents.places import Place
-from tiering.lifecycle.work import Work, require_equal, require_no_hold
+from tiering.lifecycle.documents.places import DatasetCollection
+from tiering.lifecycle.work import MoveContext, require_equal, require_no_hold
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.document_time import TimeField
 from tiering.policy.spans import unit_of
@@ -37,7 +37,7 @@ from tiering.stores.opening import Stores
 IDS_AT_ONCE = 1000
 
 
-def _trash(work: Work) -> Place:
+def _trash(work: MoveContext) -> DatasetCollection:
     """Return the collection that keeps the deleted documents of all the delete's units."""
     return replace(
         documents.hot_of(work), collection=f"trash_{work.dataset.name}_{work.record.details.delete_number}_deleted"
@@ -47,17 +47,17 @@ def _trash(work: Work) -> Place:
 class DocumentDeletion(DeletionEffects):
     """Deletes from a collection's units."""
 
-    def trash_of(self, work: Work) -> tuple[str, str]:
+    def trash_of(self, work: MoveContext) -> tuple[str, str]:
         """Return the store and the location of the unit's deleted documents."""
         return "documents", trash.trash_location(_trash(work), "hot", None if plan.is_undated(work.unit) else work.unit)
 
-    def versions(self, request: Request, unit: Unit, keys: Set[bytes]) -> set[bytes]:
+    def versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the unit's hot and warm documents that have these `_id`s."""
         sides = (side(request.stores, request.dataset) for side in (places.hot, places.warm))
         batches = (_within(request.dataset, unit, batch) for place in sides for batch in _find(place, keys))
         return {bytes(row) for batch in batches for row in digests(batch)}
 
-    def hide_elsewhere(self, stores: Stores, dataset: Dataset, targets: Sequence[Target]) -> None:
+    def hide_elsewhere(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
         """Record as superseded the older versions in other units' files, left behind when a document's time changed.
 
         Only the hot or warm document hides them, so they would reappear. The next merge of those units removes them.
@@ -72,11 +72,11 @@ class DocumentDeletion(DeletionEffects):
             with stores.warm.transaction("supersede", unit.name) as connection:
                 put_superseded(connection, unit, newer)
 
-    def has_unretired_source(self, request: Request, connection: Connection, unit: Unit) -> bool:
+    def has_unretired_source(self, request: DeleteRequest, connection: Connection, unit: Unit) -> bool:
         """Return whether a committed move has yet to remove the documents that it copied."""
         return deletes.has_unsettled(connection, unit)
 
-    def rewrite(self, work: Work, target: Target, old: UnitRecord) -> tuple[MoveRecord, int] | None:
+    def rewrite(self, work: MoveContext, target: DeleteSelection, old: UnitRecord) -> tuple[MoveRecord, int] | None:
         """Remove the documents from a warm unit, or write and verify a cold unit's file without them.
 
         Returns:
@@ -93,7 +93,7 @@ class DocumentDeletion(DeletionEffects):
             count = _remove_warm(work, connection, target)
         return work.verified(row_count=warm.count(work.unit)), count
 
-    def commit(self, work: Work, connection: Connection, old: UnitRecord) -> MoveRecord:
+    def commit(self, work: MoveContext, connection: Connection, old: UnitRecord) -> MoveRecord:
         """Record the unit's next generation. A unit that has no documents left leaves the ledger."""
         if old.tier is Tier.COLD:
             rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
@@ -112,7 +112,7 @@ class DocumentDeletion(DeletionEffects):
             ledger.forget_unit(connection, work.unit)
         return work.advance(connection, State.COMMITTED, target=warm.collection, row_count=count)
 
-    def delete_hot(self, work: Work, connection: Connection, target: Target) -> int:
+    def delete_hot(self, work: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the documents that have not changed to the trash, those left in the warm collection first."""
         count, hot = _remove_warm(work, connection, target), documents.hot_of(work)
         if target.home:
@@ -122,7 +122,7 @@ class DocumentDeletion(DeletionEffects):
                 count += hot.documents.remove_unchanged(hot.collection, seen)
         return count
 
-    def retire_if_empty(self, work: Work, connection: Connection) -> bool:
+    def retire_if_empty(self, work: MoveContext, connection: Connection) -> bool:
         """Return whether an open move to the warm tier has no documents left. If so, its copy becomes trash."""
         warm = documents.warm_of(work)
         if documents.hot_of(work).count(work.unit):
@@ -131,7 +131,7 @@ class DocumentDeletion(DeletionEffects):
             work.trash(connection, "documents", trash.trash_location(warm, "warm", work.unit))
         return True
 
-    def give_back(self, work: Work, connection: Connection, item: TrashRecord, home: UnitRecord | None) -> int:
+    def give_back(self, work: MoveContext, connection: Connection, item: TrashRecord, home: UnitRecord | None) -> int:
         """Insert the deleted documents whose `_id` is in no tier into the hot collection; return how many."""
         place, hot = trash.open_trash(work.stores, work.dataset, item), documents.hot_of(work)
         if place is None:  # the delete was killed before it removed any
@@ -151,14 +151,14 @@ class DocumentDeletion(DeletionEffects):
         return count
 
 
-def _find(place: Place, keys: Iterable[bytes]) -> Iterator[RawBatch]:
+def _find(place: DatasetCollection, keys: Iterable[bytes]) -> Iterator[RawBatch]:
     waiting = iter(keys)
     while some := list(islice(waiting, IDS_AT_ONCE)):
         if len(batch := place.documents.find(place.collection, some)):
             yield batch
 
 
-def _ids_in(place: Place, batch: RawBatch) -> set[bytes]:
+def _ids_in(place: DatasetCollection, batch: RawBatch) -> set[bytes]:
     return {*ids(place.documents.find(place.collection, ids(batch)))}
 
 
@@ -171,18 +171,18 @@ def _within(dataset: Dataset, unit: Unit, batch: RawBatch) -> RawBatch:
     return _only(batch, {key for key, at in zip(ids(batch), times, strict=True) if plan.is_within(unit, at)})
 
 
-def _unchanged(batch: RawBatch, target: Target) -> RawBatch:
+def _unchanged(batch: RawBatch, target: DeleteSelection) -> RawBatch:
     return _only(
         batch, {key for key, row in zip(ids(batch), digests(batch), strict=True) if bytes(row) in target.versions}
     )
 
 
-def _rewrite_file(work: Work, target: Target, old: UnitRecord) -> tuple[MoveRecord, int] | None:
+def _rewrite_file(work: MoveContext, target: DeleteSelection, old: UnitRecord) -> tuple[MoveRecord, int] | None:
     stores, dataset = work.stores, work.dataset
     readable.require_readable(stores, old, work.now)
     with stores.warm.transaction("list superseded of", str(work.unit), read_only=True) as connection:
         moved = {entry.key for entry in list_superseded(connection, dataset.name, work.unit.begin)}
-    gone, count = documents.Tally(), 0
+    gone, count = documents.DocumentTally(), 0
     for whole in documents.file_batches(stores, dataset, old):
         if len(batch := _only(whole, target.keys)):
             gone.note(batch)
@@ -200,14 +200,14 @@ def _rewrite_file(work: Work, target: Target, old: UnitRecord) -> tuple[MoveReco
     return warm_to_cold.DocumentWarmToCold().verify(work), count
 
 
-def _keep(work: Work, batch: RawBatch) -> int:
+def _keep(work: MoveContext, batch: RawBatch) -> int:
     if len(batch):
         place = _trash(work)
         place.documents.put(place.collection, batch)
     return len(batch)
 
 
-def _remove_warm(work: Work, connection: Connection, target: Target) -> int:
+def _remove_warm(work: MoveContext, connection: Connection, target: DeleteSelection) -> int:
     """Remove the unchanged warm documents and those that a hot one hides; return how many of the former.
 
     A hidden one may be in another unit, if the hot version has another time. That unit is counted again.
@@ -233,13 +233,13 @@ def _remove_warm(work: Work, connection: Connection, target: Target) -> int:
     return count
 
 
-def _unchanged_in(place: Place, batch: RawBatch) -> RawBatch:
+def _unchanged_in(place: DatasetCollection, batch: RawBatch) -> RawBatch:
     """Return the documents of a batch that the collection has with the same bytes."""
     present = place.documents.find(place.collection, ids(batch))
     return unseen(present, {*ids(documents.differing(present, batch))})
 
 
-def _recount(work: Work, connection: Connection, unit: Unit) -> None:
+def _recount(work: MoveContext, connection: Connection, unit: Unit) -> None:
     for record in units(connection, unit.dataset, unit.begin, fingerprints=False):
         if record.tier is Tier.WARM:
             ledger.recount_unit(connection, record.unit, documents.warm_of(work).count(record.unit))

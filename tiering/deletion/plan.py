@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from tiering.lifecycle.plan.grid import Grid
+from tiering.lifecycle.plan.grid import UnitGrid
 from tiering.model import Dataset, Tier, Unit
 from tiering.policy.spans import EARLIEST, LATEST
 
@@ -74,7 +74,7 @@ def table_time(at: datetime | None) -> datetime | None:
 def by_unit(dataset: Dataset, known: Sequence[Unit], selected: Selected) -> dict[Unit, set[bytes]]:
     """Group keys by unit. `known` are the existing units, sorted; they may differ in length from the policy's."""
     groups: dict[Unit, set[bytes]] = {}
-    grid = Grid(dataset.unit, tuple((one.begin, one.end) for one in known), fills_gaps=bool(dataset.table))
+    grid = UnitGrid(dataset.unit, tuple((one.begin, one.end) for one in known), fills_gaps=bool(dataset.table))
     unit = nowhere = undated(dataset.name)
     for key, at in selected:
         if at is None:

@@ -6,15 +6,15 @@ from collections.abc import Callable, Set
 from dataclasses import dataclass
 from datetime import datetime
 
-from tiering.lifecycle.columns import Layout
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.columns import ColumnLayout
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, Unit
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.opening import Stores
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class DeleteRequest:
     """One delete. Its `number` is in the details of its moves and in the names of its trash."""
 
     stores: Stores
@@ -23,15 +23,15 @@ class Request:
     now: datetime
     actor: str
     reason: str
-    read_layout: Callable[[Dataset], Layout]
+    read_layout: Callable[[Dataset], ColumnLayout]
 
-    def work(self, record: MoveRecord) -> Work:
+    def work(self, record: MoveRecord) -> MoveContext:
         """Return the context for a move of the dataset."""
-        return Work(self.stores, self.dataset, record, self.now, self.actor, self.read_layout)
+        return MoveContext(self.stores, self.dataset, record, self.now, self.actor, self.read_layout)
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class DeleteSelection:
     """The selected keys of one unit, and the state in which the condition was known to hold for them.
 
     Attributes:

@@ -9,13 +9,13 @@ import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
 from tiering.deletion.effects import DeletionEffects
-from tiering.deletion.request import Request, Target
-from tiering.deletion.stores.postgres import KEYS, ROWS, Rows
+from tiering.deletion.request import DeleteRequest, DeleteSelection
+from tiering.deletion.stores.postgres import KEYS, ROWS, UnitRows
 from tiering.lifecycle import lake_file
 from tiering.lifecycle.columns import initial_defaults
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.lifecycle.tables.undo import in_hot, trashed_names
-from tiering.lifecycle.work import Work, fingerprint_of, verify_copy
+from tiering.lifecycle.work import MoveContext, fingerprint_of, verify_copy
 from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger import trash as ledger
 from tiering.stores.ledger.move_details import MoveDetails
@@ -32,14 +32,14 @@ from tiering.stores.warm.rehydrate import forget_copy
 class TableDeletion(DeletionEffects):
     """Deletes from a table's units."""
 
-    def trash_of(self, work: Work) -> tuple[str, str]:
+    def trash_of(self, work: MoveContext) -> tuple[str, str]:
         """Return the store and the name of the table that keeps the unit's deleted rows."""
         return "hot", _trash_table(work)
 
-    def versions(self, request: Request, unit: Unit, keys: Set[bytes]) -> set[bytes]:
+    def versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the hot, late and sealed rows that have these keys."""
         with request.stores.hot.transaction("delete from", unit.name) as connection:
-            rows = Rows(
+            rows = UnitRows(
                 connection,
                 request.dataset,
                 unit,
@@ -48,17 +48,17 @@ class TableDeletion(DeletionEffects):
             rows.load_keys(tables.hot_parent(request.dataset), keys)
             return rows.digests()
 
-    def hide_elsewhere(self, stores: Stores, dataset: Dataset, targets: Sequence[Target]) -> None:
+    def hide_elsewhere(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
         """Do nothing: the time is part of a row's key, so all its versions are in one unit."""
 
-    def has_unretired_source(self, request: Request, connection: Connection, unit: Unit) -> bool:
+    def has_unretired_source(self, request: DeleteRequest, connection: Connection, unit: Unit) -> bool:
         """Return whether the hot database still has the sealed rows of a move that has committed."""
         if request.stores.is_one_database:
             return False
         with request.stores.hot.transaction("delete from", unit.name, read_only=True) as hot:
             return tables.find(hot, request.dataset, tables.sealed_parent(unit.dataset), unit) is not None
 
-    def rewrite(self, work: Work, target: Target, old: UnitRecord) -> tuple[MoveRecord, int] | None:
+    def rewrite(self, work: MoveContext, target: DeleteSelection, old: UnitRecord) -> tuple[MoveRecord, int] | None:
         """Copy the unit without the keys, verify the copy, and keep the rows that it lacks in the trash.
 
         Returns:
@@ -91,7 +91,7 @@ class TableDeletion(DeletionEffects):
         count = _keep(work, gone)
         return work.verified(details=MoveDetails(fingerprint=fingerprint_to_json(written) if written else None)), count
 
-    def commit(self, work: Work, connection: Connection, old: UnitRecord) -> MoveRecord:
+    def commit(self, work: MoveContext, connection: Connection, old: UnitRecord) -> MoveRecord:
         """Swap the copies. A unit that has no rows left leaves the ledger, like one that never had any."""
         stage = tables.stage_table(work.unit, "rows")
         _rows(work, connection).drop_stage(tables.stage_table(work.unit, "late"))
@@ -106,14 +106,14 @@ class TableDeletion(DeletionEffects):
         ledger.forget_unit(connection, work.unit)
         return work.record
 
-    def delete_hot(self, work: Work, connection: Connection, target: Target) -> int:
+    def delete_hot(self, work: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the hot, late and sealed rows that have not changed to the trash atomically; return how many."""
         with in_hot(work, connection) as hot:
             rows = _rows(work, hot)
             rows.load_keys(tables.hot_parent(work.dataset), target.keys)
             return rows.delete_unchanged(target.versions, _trash_table(work))
 
-    def retire_if_empty(self, work: Work, connection: Connection) -> bool:
+    def retire_if_empty(self, work: MoveContext, connection: Connection) -> bool:
         """Return whether an open move to the warm tier has no rows left. If so, its sealed table becomes trash."""
         with in_hot(work, connection) as hot:
             sealed = _rows(work, hot).sealed_table()
@@ -127,7 +127,7 @@ class TableDeletion(DeletionEffects):
             work.trash(connection, "hot", trash)
             return True
 
-    def give_back(self, work: Work, connection: Connection, item: TrashRecord, home: UnitRecord | None) -> int:
+    def give_back(self, work: MoveContext, connection: Connection, item: TrashRecord, home: UnitRecord | None) -> int:
         """Insert the deleted rows into the hot table, except those whose key is in any tier; return how many."""
         key = tuple(column for column in work.columns() if column.name in work.dataset.key)
         with in_hot(work, connection) as hot:
@@ -141,11 +141,11 @@ class TableDeletion(DeletionEffects):
             return rows.insert_absent(item.location, sources, initial_defaults(work.columns()))
 
 
-def _rows(work: Work, connection: Connection, columns: Sequence[Column] = ()) -> Rows:
-    return Rows(connection, work.dataset, work.unit, [column.name for column in columns or work.columns()])
+def _rows(work: MoveContext, connection: Connection, columns: Sequence[Column] = ()) -> UnitRows:
+    return UnitRows(connection, work.dataset, work.unit, [column.name for column in columns or work.columns()])
 
 
-def _keep(work: Work, gone: str) -> int:
+def _keep(work: MoveContext, gone: str) -> int:
     with (
         work.stores.warm.transaction("read", gone, read_only=True) as reading,
         work.stores.hot.transaction("delete from", str(work.unit)) as writing,
@@ -156,7 +156,7 @@ def _keep(work: Work, gone: str) -> int:
         return rows.keep_unhidden(_trash_table(work))
 
 
-def _read(work: Work, home: UnitRecord, columns: tuple[Column, ...]) -> Iterator[pa.RecordBatch]:
+def _read(work: MoveContext, home: UnitRecord, columns: tuple[Column, ...]) -> Iterator[pa.RecordBatch]:
     if home.tier is Tier.COLD:
         with lake_file.fetched(work.stores, home) as file:
             yield from parquet.read_parquet_batches(file, columns)
@@ -166,5 +166,5 @@ def _read(work: Work, home: UnitRecord, columns: tuple[Column, ...]) -> Iterator
         yield from pgcopy.read_batches(reading, relation, columns)
 
 
-def _trash_table(work: Work) -> str:
+def _trash_table(work: MoveContext) -> str:
     return tables.trash_table(work.unit, work.record.details.delete_number, "deleted")

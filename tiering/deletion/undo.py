@@ -20,8 +20,8 @@ from tiering.lifecycle import install, marks, readable
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.columns import record_layout
 from tiering.lifecycle.plan.undo import has_deleted_rows
-from tiering.lifecycle.undo_requests import Undoable, without_erasure
-from tiering.lifecycle.work import Work, retrying
+from tiering.lifecycle.undo_requests import UndoableMove, without_erasure
+from tiering.lifecycle.work import MoveContext, retrying
 from tiering.model import Dataset, Form, Tier, Transition
 from tiering.policy.spans import add
 from tiering.stores.ledger import trash as ledger
@@ -32,7 +32,7 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 _retry_conflicts = retrying(errors.CommitConflict, errors.LeaseHeld, attempts=20, pause=0.1)
 
 
-def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None) -> list[Undoable]:
+def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None) -> list[UndoableMove]:
     """List the deletes that can be undone, one entry per unit, or those of the unit at `begin`. Read-only."""
     trash = stores.ledger.trash(dataset.name)
     items = [item for item in trash if item.move_id and has_deleted_rows(item.location) and begin in (None, item.begin)]
@@ -48,7 +48,7 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
         if tier is Tier.EXPIRED and move.details.tier != Tier.EXPIRED:
             refusal = "it has expired since; undo the expiry first"
         until = None if held & {None, item.begin} else add(item.trashed_at, stores.policies.undo_window)
-        one = Undoable(
+        one = UndoableMove(
             name, item.begin, move.move_id, Transition.DELETE, item.trashed_at, tier, tier, move.details.selected_count,
             until, refusal=refusal, delete=move.details.delete_number,
         )  # fmt: skip
@@ -59,12 +59,12 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
 def undo_deletes(
     stores: Stores,
     dataset: Dataset,
-    wanted: Sequence[Undoable],
+    wanted: Sequence[UndoableMove],
     now: datetime,
     actor: str,
     reason: str,
     progress: Callable[[str], None] = lambda _: None,
-) -> list[Undoable]:
+) -> list[UndoableMove]:
     """Undo listed deletes, and return them with the number of rows given back. One that fails gets a `refusal`.
 
     Raises:
@@ -79,8 +79,8 @@ def undo_deletes(
         install.install_dataset(stores, dataset)
         read_layout(dataset)  # before the transactions, whose locks would block its queries
 
-    def undo_one(one: Undoable) -> Undoable:
-        work = Work(stores, dataset, stores.ledger.move(one.move_id), now, actor, read_layout)
+    def undo_one(one: UndoableMove) -> UndoableMove:
+        work = MoveContext(stores, dataset, stores.ledger.move(one.move_id), now, actor, read_layout)
         try:
             count: int = _retry_conflicts(_give_back, work, reason)
         except errors.TieringError as exc:
@@ -99,7 +99,7 @@ def undo_deletes(
     return results
 
 
-def _give_back(work: Work, reason: str) -> int:
+def _give_back(work: MoveContext, reason: str) -> int:
     """Give a unit's rows back, while neither the sweep can take its trash nor a move change its copy."""
     stores, unit = work.stores, work.unit
     with stores.warm.transaction("undo", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:

@@ -16,7 +16,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.deletion.documents import DocumentDeletion
 from tiering.deletion.effects import DeletionEffects
-from tiering.deletion.request import Request, Target, is_same_copy
+from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
 from tiering.deletion.stores import ledger
 from tiering.deletion.tables import TableDeletion
 from tiering.lifecycle import api as lifecycle
@@ -24,7 +24,7 @@ from tiering.lifecycle import marks
 from tiering.lifecycle.cancel import cancel, cancel_if_abandoned
 from tiering.lifecycle.late_writes import unguard_emptied
 from tiering.lifecycle.plan.marks import LAKE
-from tiering.lifecycle.work import Work, require_no_hold, retrying
+from tiering.lifecycle.work import MoveContext, require_no_hold, retrying
 from tiering.model import Form, State, Tier, TimeFormat, Transition
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.move_details import MoveDetails
@@ -40,9 +40,9 @@ _patiently = retrying(errors.LeaseHeld, errors.CommitConflict, attempts=60, paus
 """Waits about a minute for a run that is moving the unit, or for a lock."""
 
 
-def delete_from(request: Request, target: Target) -> int:
+def delete_from(request: DeleteRequest, target: DeleteSelection) -> int:
     """Delete a unit's selected rows, and return how many. Rows that have changed or moved meanwhile stay."""
-    begun: tuple[Work, UnitRecord | None] | None = _patiently(_begin, request, target)
+    begun: tuple[MoveContext, UnitRecord | None] | None = _patiently(_begin, request, target)
     if begun is None:
         return 0
     (work, home), count = begun, 0
@@ -65,18 +65,18 @@ def delete_from(request: Request, target: Target) -> int:
     return count
 
 
-def _lock(stores: Stores, connection: Connection, target: Target) -> MoveRecord | None:
+def _lock(stores: Stores, connection: Connection, target: DeleteSelection) -> MoveRecord | None:
     """Keep the unit from moving until the transaction ends, and return its open move."""
     open_id = trash.block_moves(connection, target.unit, "delete")
     trash.take_leases(connection, target.unit, [open_id] if open_id else [], "delete")
     return stores.ledger.move(open_id) if open_id else None
 
 
-def _home(connection: Connection, target: Target) -> UnitRecord | None:
+def _home(connection: Connection, target: DeleteSelection) -> UnitRecord | None:
     return next(iter(units(connection, target.unit.dataset, target.unit.begin)), None)
 
 
-def _begin(request: Request, target: Target) -> tuple[Work, UnitRecord | None] | None:
+def _begin(request: DeleteRequest, target: DeleteSelection) -> tuple[MoveContext, UnitRecord | None] | None:
     """Record the unit's move, its trash and its audit record. None if the unit has moved since the query.
 
     An open move of a unit that has left the hot tier is cancelled, because it was made from rows that are to go. If
@@ -110,7 +110,7 @@ def _begin(request: Request, target: Target) -> tuple[Work, UnitRecord | None] |
     raise errors.CommitConflict("delete from", target.unit.name, "its last move has not finished", "Run it again.")
 
 
-def _rewrite(work: Work, target: Target, old: UnitRecord) -> tuple[int, UnitRecord | None]:
+def _rewrite(work: MoveContext, target: DeleteSelection, old: UnitRecord) -> tuple[int, UnitRecord | None]:
     """Take the unit to its next generation. Return how many rows readers have lost, and the unit's new record."""
     stores, effects = work.stores, EFFECTS[work.dataset.form]
     needs = marks.stores_of(stores, work.dataset) | ({LAKE} if old.tier is Tier.COLD else set())
@@ -136,7 +136,7 @@ def _rewrite(work: Work, target: Target, old: UnitRecord) -> tuple[int, UnitReco
     return count, home
 
 
-def _delete_hot(work: Work, target: Target) -> int:
+def _delete_hot(work: MoveContext, target: DeleteSelection) -> int:
     """Delete the rows that have not changed from the hot tier, while no move of the unit can commit.
 
     An open move has to forget its copy first, in a transaction of its own: the hot store commits before the ledger.

@@ -12,9 +12,9 @@ from pymongo import MongoClient
 from pymongo.errors import OperationFailure, PyMongoError
 
 from tiering.embedded.ports import is_port_open
-from tiering.embedded.processes import Command, bare_environment
+from tiering.embedded.processes import ServerCommand, bare_environment
 from tiering.embedded.programs import program_path
-from tiering.embedded.state import State, write_private
+from tiering.embedded.state import StackState, write_private
 
 USER = "tiering"
 REPLICA_SET = "tiering"
@@ -36,7 +36,7 @@ _INVALID_CONFIG, _NOT_INITIATED, _ELECTION_FAILED = 93, 94, 125
 Client = MongoClient[dict[str, Any]]
 
 
-class Mongo:
+class EmbeddedMongo:
     """A `mongod` that initiates its own replica set.
 
     Args:
@@ -44,7 +44,7 @@ class Mongo:
         name: the name of its process, port, log and directory. The password is always the secret "mongo".
     """
 
-    def __init__(self, state: State, name: str = "mongo") -> None:
+    def __init__(self, state: StackState, name: str = "mongo") -> None:
         self._state, self.name, self.port_names = state, name, (name,)
         self._directory = state.directory / name
         self.key_file = self._directory / "members.key"
@@ -73,7 +73,7 @@ class Mongo:
     def _choose_key(self) -> str:
         return secrets.token_hex(32)
 
-    def commands(self) -> Sequence[Command]:
+    def commands(self) -> Sequence[ServerCommand]:
         """Return the command that starts `mongod`; the key file enables authentication."""
         arguments: list[str | Path] = [program_path(self._state, "mongo"), "--quiet"]
         arguments += ["--bind_ip", "127.0.0.1", "--nounixsocket"]
@@ -84,7 +84,7 @@ class Mongo:
         arguments += ["--wiredTigerEngineConfigString", "log=(file_max=16MB)"]
         arguments += [f"--setParameter={name}={value}" for name, value in PARAMETERS.items()]
         log = self._state.directory / "logs" / f"{self.name}.log"
-        return [Command(self.name, arguments, log, bare_environment(self._state.directory), self._directory)]
+        return [ServerCommand(self.name, arguments, log, bare_environment(self._state.directory), self._directory)]
 
     def is_listening(self) -> bool:
         """Check the port directly: the driver would wait half a second after a refused connection."""

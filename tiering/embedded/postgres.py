@@ -13,9 +13,9 @@ from psycopg2 import sql
 from psycopg2.extensions import encrypt_password
 
 from tiering.embedded.errors import read_log_tail
-from tiering.embedded.processes import Command, bare_environment, chown_to_nobody, may_serve, run_tool
+from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, may_serve, run_tool
 from tiering.embedded.programs import program_path
-from tiering.embedded.state import Origin, State, write_private
+from tiering.embedded.state import ProgramOrigin, StackState, write_private
 from tiering.stores.postgres.restored import STACK_FOLDER, remove_restore_settings
 
 USER = "tiering"
@@ -71,7 +71,7 @@ DO $$ DECLARE command text; BEGIN
 END $$"""
 
 
-class Postgres:
+class EmbeddedPostgres:
     """A PostgreSQL server. Its programs refuse to run as root, so root runs them as `nobody`.
 
     Args:
@@ -79,7 +79,7 @@ class Postgres:
         name: the name of its process, port, log and data directory.
     """
 
-    def __init__(self, state: State, name: str = "postgres") -> None:
+    def __init__(self, state: StackState, name: str = "postgres") -> None:
         self._state, self.name, self.port_names = state, name, (name,)
         self._data = state.directory / name
         self._log = state.directory / "logs" / f"{name}.log"
@@ -115,10 +115,10 @@ class Postgres:
         sockets = "" if long else str(self._data).replace("'", "''")
         program = self._state.program("postgres")
         # With lz4, deleting old rows takes a quarter of the CPU time. Other builds may lack it.
-        method = "lz4" if program and program.origin is Origin.CONDA else "pglz"
+        method = "lz4" if program and program.origin is ProgramOrigin.CONDA else "pglz"
         return CONFIGURATION.format(port=self._state.port(self.name), sockets=sockets, wal_compression=method)
 
-    def commands(self) -> Sequence[Command]:
+    def commands(self) -> Sequence[ServerCommand]:
         """Return the command that starts the postmaster."""
         folder = f"{STACK_FOLDER}={self._state.directory.stat().st_ino}"
         return [self._command(self.name, [self.bin / "postgres", "-D", self._data, "-c", folder])]
@@ -230,9 +230,9 @@ class Postgres:
                 if not may_serve(abs(int(lock.read_text().partition("\n")[0])), self._data):
                     lock.unlink()
 
-    def _command(self, name: str, arguments: Sequence[str | Path], **variables: str) -> Command:
+    def _command(self, name: str, arguments: Sequence[str | Path], **variables: str) -> ServerCommand:
         environment = bare_environment(self._state.directory) | variables
-        return Command(name, arguments, self._log, environment, self._state.directory, unprivileged=True)
+        return ServerCommand(name, arguments, self._log, environment, self._state.directory, unprivileged=True)
 
 
 def set_password(

@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 
 from tiering.embedded.errors import StackError, start_failure
-from tiering.embedded.progress import Progress, list_process_tree, read_stat
+from tiering.embedded.progress import WaitProgress, list_process_tree, read_stat
 
 NOBODY = 65534
 _GATE = ("/bin/sh", "-c", 'read -r line && exec "$@" </dev/null', "sh")
@@ -32,7 +32,7 @@ _limiting = threading.Lock()
 
 
 @dataclass(frozen=True)
-class Process:
+class ProcessIdentity:
     """The identity of a process: `started` (see `read_start`) distinguishes it from a later one with the same pid."""
 
     pid: int
@@ -40,7 +40,7 @@ class Process:
 
 
 @dataclass(frozen=True)
-class Command:
+class ServerCommand:
     """A program to run. The arguments must not contain secrets, because `ps` shows them to all users."""
 
     name: str
@@ -66,7 +66,7 @@ def bare_environment(home: Path) -> dict[str, str]:
     return {"PATH": os.defpath, "HOME": str(home), "LC_ALL": locale, "TZ": "UTC"}
 
 
-def spawn(command: Command, record: Callable[[Process], None] | None = None) -> Process:
+def spawn(command: ServerCommand, record: Callable[[ProcessIdentity], None] | None = None) -> ProcessIdentity:
     """Start a server in a new session, out of reach of the terminal's Ctrl-C, and append its output to its log.
 
     With `record`, the program runs only after that call has returned. If we are killed before, it does not run at all,
@@ -83,7 +83,7 @@ def spawn(command: Command, record: Callable[[Process], None] | None = None) -> 
             **options,
         )
     _children[child.pid] = child
-    process = Process(child.pid, read_start(child.pid) or "ended at once")
+    process = ProcessIdentity(child.pid, read_start(child.pid) or "ended at once")
     if record and child.stdin:
         with child.stdin as gate:
             record(process)
@@ -106,7 +106,7 @@ def _no_core_dumps() -> Iterator[None]:
             resource.setrlimit(resource.RLIMIT_CORE, (soft, hard))
 
 
-def run_tool(command: Command) -> str:
+def run_tool(command: ServerCommand) -> str:
     """Run a short-lived program and return its standard output.
 
     Raises:
@@ -156,7 +156,7 @@ def inspect_portably(pid: int) -> tuple[str | None, bool]:
         return None, False
 
 
-def is_running(process: Process | None) -> bool:
+def is_running(process: ProcessIdentity | None) -> bool:
     """Return whether the process is alive: its pid exists and has the recorded start time."""
     return process is not None and read_start(process.pid) == process.started
 
@@ -172,7 +172,7 @@ def has_exited(token: str) -> bool:
     pid, _, started = rest.partition(" ")
     if not space or space != _pid_space() or not pid.isdecimal():
         return False
-    return not is_running(Process(int(pid), started))
+    return not is_running(ProcessIdentity(int(pid), started))
 
 
 def _pid_space() -> str:
@@ -183,26 +183,26 @@ def _pid_space() -> str:
     return ""
 
 
-def wait_ready(name: str, process: Process, log: Path, is_ready: Callable[[], bool]) -> None:
+def wait_ready(name: str, process: ProcessIdentity, log: Path, is_ready: Callable[[], bool]) -> None:
     """Poll until a server is ready.
 
     Raises:
         StackError: it exited or stalled; the message includes the end of its log.
     """
-    progress = Progress(lambda: [process.pid])
+    progress = WaitProgress(lambda: [process.pid])
     while not is_ready():
         if cause := progress.stalled() if is_running(process) else "the process exited":
             raise start_failure(name, cause, log)
         progress.pause()
 
 
-def wait_ended(process: Process, grace_seconds: float) -> bool:
+def wait_ended(process: ProcessIdentity, grace_seconds: float) -> bool:
     """Wait for a process to exit; return False if it is idle for `grace_seconds` or uses twice that in CPU time."""
-    progress = Progress(lambda: [process.pid], idle_seconds_max=grace_seconds, work_seconds_max=2 * grace_seconds)
+    progress = WaitProgress(lambda: [process.pid], idle_seconds_max=grace_seconds, work_seconds_max=2 * grace_seconds)
     return not progress.wait(lambda: not is_running(process))
 
 
-def stop(process: Process, how: signal.Signals, grace_seconds: float) -> None:
+def stop(process: ProcessIdentity, how: signal.Signals, grace_seconds: float) -> None:
     """Send a process a signal, and kill it if it does not exit within the grace period."""
     for number, seconds in ((how, grace_seconds), (signal.SIGKILL, 10.0)):
         if is_running(process):
@@ -213,13 +213,13 @@ def stop(process: Process, how: signal.Signals, grace_seconds: float) -> None:
     raise StackError("stop", f"pid {process.pid}", "it is still running after SIGKILL", hint)
 
 
-def send_signal(process: Process, number: signal.Signals) -> None:
+def send_signal(process: ProcessIdentity, number: signal.Signals) -> None:
     """Send a signal to a process, unless it has exited."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(process.pid, number)
 
 
-def is_listening(process: Process, port: int) -> bool:
+def is_listening(process: ProcessIdentity, port: int) -> bool:
     """Return whether this process or one of its descendants listens on a TCP port."""
     for member in list_process_tree(process.pid):
         with contextlib.suppress(psutil.Error):
@@ -229,12 +229,12 @@ def is_listening(process: Process, port: int) -> bool:
     return False
 
 
-def find_server(data: Path) -> Process | None:
+def find_server(data: Path) -> ProcessIdentity | None:
     """Find the PostgreSQL server of a directory by its arguments."""
     for pid in psutil.pids():
         with contextlib.suppress(psutil.Error):
             if psutil.Process(pid).cmdline()[-2:] == ["-D", str(data)] and (started := read_start(pid)) is not None:
-                return Process(pid, started)
+                return ProcessIdentity(pid, started)
     return None
 
 
@@ -254,13 +254,13 @@ def may_serve(pid: int, data: Path) -> bool:
     return False
 
 
-def find_descendants(pid: int) -> list[Process]:
+def find_descendants(pid: int) -> list[ProcessIdentity]:
     """List the descendants of a process, which would survive a SIGKILL of that process alone."""
     descendants = [child.pid for child in list_process_tree(pid)[1:]]
-    return [Process(child, started) for child in descendants if (started := read_start(child)) is not None]
+    return [ProcessIdentity(child, started) for child in descendants if (started := read_start(child)) is not None]
 
 
-def _popen_arguments(command: Command) -> tuple[list[str], dict[str, Any]]:
+def _popen_arguments(command: ServerCommand) -> tuple[list[str], dict[str, Any]]:
     """Return the arguments and the options for `subprocess`. Root runs an unprivileged command as `nobody`.
 
     Below a private directory, such as root's home, `nobody` cannot reach the program. setpriv then grants it

@@ -16,14 +16,14 @@ from tiering.embedded import binaries
 from tiering.embedded.errors import StackError, Unavailable
 from tiering.embedded.install import find_installed, install
 from tiering.embedded.install.conda import pip_command
-from tiering.embedded.state import Origin, Program, State
+from tiering.embedded.state import ProgramOrigin, ServerProgram, StackState
 from tiering.embedded.writers import detect_writer
 from tiering.settings import load_server_settings
 
 EXECUTABLES = {"postgres": "postgres", "redis": "redis-server", "mongo": "mongod", "s3": "weed"}
 
 
-def program_path(state: State, service: str) -> Path:
+def program_path(state: StackState, service: str) -> Path:
     """Return the executable recorded for a service. Every start records one first."""
     if recorded := state.program(service):
         return Path(recorded.path)
@@ -32,14 +32,14 @@ def program_path(state: State, service: str) -> Path:
 
 
 def choose_program(
-    state: State,
+    state: StackState,
     service: str,
     report: Callable[[str, str], None],
     *,
     may_download: bool,
-    home: State | None = None,
+    home: StackState | None = None,
     unused: Collection[str] = (),
-) -> Program:
+) -> ServerProgram:
     """Choose the program that runs a service from now on. Changes nothing in the stack.
 
     Args:
@@ -56,33 +56,33 @@ def choose_program(
     writer = state.program(service) or detect_writer(state.directory, service)
     if writer is None and home is not None:
         writer = home.program(service)
-    if writer and writer.origin is Origin.PATH and os.access(writer.path, os.X_OK):
-        return _require_compatible(state, service, writer, _describe(Path(writer.path), Origin.PATH))
+    if writer and writer.origin is ProgramOrigin.PATH and os.access(writer.path, os.X_OK):
+        return _require_compatible(state, service, writer, _describe(Path(writer.path), ProgramOrigin.PATH))
     is_path_preferred = writer is None and service != "s3" and load_server_settings().servers_prefer_path
     if is_path_preferred and (preferred := binaries.find_on_system(EXECUTABLES[service])):
-        return _describe(preferred, Origin.PATH)
+        return _describe(preferred, ProgramOrigin.PATH)
     try:
         ours = _find_ours(service, report, may_download, unused)
     except Unavailable as exc:
         if writer is None:
             return _fall_back_to_path(service, exc, report, may_download)
-        if writer.origin is not Origin.PATH and os.access(writer.path, os.X_OK) and state.program(service):
+        if writer.origin is not ProgramOrigin.PATH and os.access(writer.path, os.X_OK) and state.program(service):
             return writer  # the servers of an earlier lock are still in the cache
         raise
-    if writer and writer.path == str(ours) and writer.origin is Origin.CONDA:
+    if writer and writer.path == str(ours) and writer.origin is ProgramOrigin.CONDA:
         return writer  # the path contains the hash of the lock, so the version is the same
-    chosen = _describe(ours, Origin.WHEEL if service == "s3" else Origin.CONDA)
+    chosen = _describe(ours, ProgramOrigin.WHEEL if service == "s3" else ProgramOrigin.CONDA)
     if writer is None or can_open(chosen, writer):
         return chosen
     # Released versions preferred PATH, and left no record of where the program was.
     found = None if state.program(service) else shutil.which(EXECUTABLES[service])
     earlier = found or (writer.path if os.access(writer.path, os.X_OK) else None)
     if earlier:
-        chosen = _describe(Path(earlier), Origin.PATH if found else writer.origin)
+        chosen = _describe(Path(earlier), ProgramOrigin.PATH if found else writer.origin)
     return _require_compatible(state, service, writer, chosen)
 
 
-def can_open(program: Program, writer: Program) -> bool:
+def can_open(program: ServerProgram, writer: ServerProgram) -> bool:
     """Return whether a program can open the files that another one wrote, without a manual upgrade."""
     if program.product != writer.product:
         return False
@@ -116,20 +116,20 @@ def _find_ours(service: str, report: Callable[[str, str], None], may_download: b
 
 def _fall_back_to_path(
     service: str, reason: Unavailable, report: Callable[[str, str], None], is_reported: bool
-) -> Program:
+) -> ServerProgram:
     if (path := binaries.find_on_system(EXECUTABLES[service])) is None:
         raise reason
-    program = _describe(path, Origin.PATH)
+    program = _describe(path, ProgramOrigin.PATH)
     if is_reported:
         report(service, f"using {program} at {program.path}, because {reason.cause}")
     return program
 
 
-def _describe(path: Path, origin: Origin) -> Program:
-    return Program(*binaries.read_version(path), str(path.absolute()), origin)
+def _describe(path: Path, origin: ProgramOrigin) -> ServerProgram:
+    return ServerProgram(*binaries.read_version(path), str(path.absolute()), origin)
 
 
-def _require_compatible(state: State, service: str, writer: Program, chosen: Program) -> Program:
+def _require_compatible(state: StackState, service: str, writer: ServerProgram, chosen: ServerProgram) -> ServerProgram:
     if can_open(chosen, writer):
         return chosen
     cause = f"its data was written by {writer}, and {chosen} at {chosen.path} cannot open it"

@@ -27,7 +27,7 @@ WORK_WEIGHT = 2.0
 """The idle seconds that one CPU second cancels. An idle server's timers use less than a third of a core."""
 
 
-class Progress:
+class WaitProgress:
     """Monitors the progress of one wait. Call `wait`, or `stalled` and `pause` in a loop.
 
     Args:

@@ -20,12 +20,12 @@ from redis.exceptions import AuthenticationError, RedisError
 from redis.retry import Retry
 
 from tiering.embedded.errors import StackError
-from tiering.embedded.processes import Command, bare_environment
+from tiering.embedded.processes import ServerCommand, bare_environment
 from tiering.embedded.programs import program_path
-from tiering.embedded.progress import Progress
-from tiering.embedded.state import State, write_private
+from tiering.embedded.progress import WaitProgress
+from tiering.embedded.state import StackState, write_private
 from tiering.model.hash_slots import SLOTS
-from tiering.stores.redis.topology import Node, cluster_nodes
+from tiering.stores.redis.topology import ClusterNode, cluster_nodes
 
 MASTERS = 3
 NODES = 2 * MASTERS
@@ -71,7 +71,7 @@ class RedisCluster:
 
     name = "redis"
 
-    def __init__(self, state: State, *, is_passive: bool = False) -> None:
+    def __init__(self, state: StackState, *, is_passive: bool = False) -> None:
         self._state, self.is_passive = state, is_passive
 
     @property
@@ -151,12 +151,12 @@ class RedisCluster:
             text = CONFIGURATION.format(**ports, directory=directory, password=self._state.secret("redis"))
             write_private(directory / "redis.conf", text + PASSIVE * self.is_passive)
 
-    def commands(self) -> Sequence[Command]:
+    def commands(self) -> Sequence[ServerCommand]:
         """Return the commands that start the nodes."""
         server, environment = program_path(self._state, "redis"), bare_environment(self._state.directory)
         logs = self._state.directory / "logs"
         return [
-            Command(node, [server, self._directory(node) / "redis.conf"], logs / f"{node}.log", environment)
+            ServerCommand(node, [server, self._directory(node) / "redis.conf"], logs / f"{node}.log", environment)
             for node in self._nodes
         ]
 
@@ -223,7 +223,7 @@ class RedisCluster:
         # A replica that a node still sees as an empty master could be assigned slots.
         self._wait("replicate", lambda node: self._masters_seen(node) <= self.pairs)
 
-    def _known_nodes(self, node: str) -> list[Node]:
+    def _known_nodes(self, node: str) -> list[ClusterNode]:
         with self.connect(node) as connection:
             return cluster_nodes(connection)
 
@@ -273,7 +273,7 @@ class RedisCluster:
         nodes: Sequence[str] | None = None,
     ) -> None:
         """Wait until `test` holds for every node. `again` periodically repeats commands that Redis may abandon."""
-        progress = Progress(partial(self._state.pids, self._nodes))
+        progress = WaitProgress(partial(self._state.pids, self._nodes))
         done_at = time.monotonic()
         while True:
             try:

@@ -11,11 +11,11 @@ import shutil
 from typing_extensions import override
 
 from tiering.embedded.errors import StackError
-from tiering.embedded.postgres import Postgres
-from tiering.embedded.processes import Process, find_server
-from tiering.embedded.progress import Progress
-from tiering.embedded.standby import Standby
-from tiering.embedded.state import State, write_private
+from tiering.embedded.postgres import EmbeddedPostgres
+from tiering.embedded.processes import ProcessIdentity, find_server
+from tiering.embedded.progress import WaitProgress
+from tiering.embedded.standby import StandbyPostgres
+from tiering.embedded.state import StackState, write_private
 
 REPLICAS_MAX = 5
 """Each uses one of the ten WAL senders; backups and other regions need some too."""
@@ -30,10 +30,10 @@ wal_retrieve_retry_interval = 1s
 """
 
 
-class Replica(Standby):
+class ReadReplica(StandbyPostgres):
     """A standby in the same stack as its primary."""
 
-    def __init__(self, state: State, primary: Postgres, number: int) -> None:
+    def __init__(self, state: StackState, primary: EmbeddedPostgres, number: int) -> None:
         name = f"{NAME}{number}"
         super().__init__(state, primary, lambda: state.port(primary.name), name, f"{SLOT}{number}", name)
 
@@ -51,7 +51,7 @@ class Replica(Standby):
         self._write_password()
         (self._data / "stack.conf").write_text(self._configuration())
         self.query("SELECT pg_reload_conf()")
-        if cause := Progress(lambda: self._state.pids([self.name])).wait(self.is_streaming):
+        if cause := WaitProgress(lambda: self._state.pids([self.name])).wait(self.is_streaming):
             raise StackError("start", self.name, f"{cause}, and it is not streaming WAL", f"See {self._log}.")
 
     def is_streaming(self) -> bool:
@@ -62,7 +62,7 @@ class Replica(Standby):
         """Return whether it has data but its slot is missing or invalidated, so that it cannot catch up."""
         return self._data.exists() and not self._check_slot("wal_status IS DISTINCT FROM 'lost'")
 
-    def find_process(self) -> Process | None:
+    def find_process(self) -> ProcessIdentity | None:
         """Find its server, even if the process that started it was killed before recording it."""
         return find_server(self._data)
 
@@ -78,10 +78,10 @@ class Replica(Standby):
         return bool(self._primary.query(statement, self.slot))
 
 
-class Replicas:
+class ReadReplicas:
     """The configured number of replicas, and the replicas that exist."""
 
-    def __init__(self, state: State, primary: Postgres) -> None:
+    def __init__(self, state: StackState, primary: EmbeddedPostgres) -> None:
         self._state, self._primary = state, primary
         self._file = state.directory / "replicas"
 
@@ -94,16 +94,16 @@ class Replicas:
         """Configure the number of replicas. The next `Stack.up` starts the missing ones and removes the others."""
         write_private(self._file, f"{count}\n")
 
-    def wanted(self) -> list[Replica]:
+    def wanted(self) -> list[ReadReplica]:
         """Return the configured replicas."""
-        return [Replica(self._state, self._primary, number) for number in range(1, self.count + 1)]
+        return [ReadReplica(self._state, self._primary, number) for number in range(1, self.count + 1)]
 
-    def unwanted(self) -> list[Replica]:
+    def unwanted(self) -> list[ReadReplica]:
         """Find other replicas that still have a process, files or a slot. The primary must be running."""
         names = [*self._state.processes(), *(place.name for place in self._state.directory.glob(f"{NAME}*"))]
         names += [name for (name,) in self._primary.query("SELECT slot_name FROM pg_replication_slots")]
         found = {int(match[1]) for name in names if (match := re.match(rf"(?:{NAME}|{SLOT})(\d+)(?:\..*)?$", name))}
-        return [Replica(self._state, self._primary, number) for number in sorted(found) if number > self.count]
+        return [ReadReplica(self._state, self._primary, number) for number in sorted(found) if number > self.count]
 
     def ports(self) -> dict[str, int]:
         """Return the ports of the replicas that can serve reads, by name."""

@@ -15,7 +15,7 @@ import psycopg2
 
 from tiering.embedded.errors import StackError
 from tiering.embedded.postgres import INCLUDE, USER, set_password
-from tiering.embedded.processes import Process, may_serve, read_start, stop
+from tiering.embedded.processes import ProcessIdentity, may_serve, read_start, stop
 from tiering.embedded.scratch.postgres import STOP_SECONDS_MAX, LocalScratchPostgres
 from tiering.embedded.stack import Stack
 from tiering.embedded.state import write_private
@@ -72,7 +72,7 @@ def _stop_leftover(data: Path) -> None:
     with contextlib.suppress(FileNotFoundError, ValueError):
         pid = int((data / "postmaster.pid").read_text().partition("\n")[0])
         if may_serve(pid, data) and (started := read_start(pid)):
-            stop(Process(pid, started), signal.SIGQUIT, STOP_SECONDS_MAX)
+            stop(ProcessIdentity(pid, started), signal.SIGQUIT, STOP_SECONDS_MAX)
 
 
 @contextlib.contextmanager

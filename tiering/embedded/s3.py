@@ -13,9 +13,9 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
 from tiering.embedded.certificates import make_certificate
-from tiering.embedded.processes import Command, bare_environment
+from tiering.embedded.processes import ServerCommand, bare_environment
 from tiering.embedded.programs import program_path
-from tiering.embedded.state import State, write_private
+from tiering.embedded.state import StackState, write_private
 
 LAKE = "tiering-lake"
 BUCKETS = (LAKE, "tiering-backup", "tiering-files")
@@ -26,7 +26,7 @@ PARTS = ("master", "volume", "filer", "s3", "admin")
 CERTIFICATE, KEY = "parts.pem", "parts.key"
 
 
-class S3:
+class EmbeddedS3:
     """The S3 server. It reads its credentials from its environment; buckets are created through the API."""
 
     name = "s3"
@@ -35,7 +35,7 @@ class S3:
 
     port_names = tuple(f"s3.{part}{kind}" for part in PARTS for kind in ("", ".grpc"))
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: StackState) -> None:
         self._state = state
         self._data = state.directory / "s3"
 
@@ -69,7 +69,7 @@ class S3:
             write_private(self._data / CERTIFICATE, certificate)
             write_private(self._data / KEY, key)
 
-    def commands(self) -> Sequence[Command]:
+    def commands(self) -> Sequence[ServerCommand]:
         """Return the command that starts SeaweedFS, without telemetry and without the components that are not used."""
         access_key, secret_key = self.credentials
         ports = [f"-{part}.port={self._state.port(f's3.{part}')}" for part in PARTS]
@@ -83,7 +83,7 @@ class S3:
         arguments += ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", *ports, *off, *sockets]
         # Every bucket allocates several volumes, which take no space until they are written.
         arguments += ["-volume.max=5000"]
-        return [Command("s3", arguments, self._state.directory / "logs" / "s3.log", environment, self._data)]
+        return [ServerCommand("s3", arguments, self._state.directory / "logs" / "s3.log", environment, self._data)]
 
     def _security(self) -> dict[str, str]:
         """Require JWTs and mutual TLS between the components; their ports otherwise give full access without a key.

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from tiering.embedded.processes import Command
+from tiering.embedded.processes import ServerCommand
 
 
-class Service(Protocol):
+class EmbeddedService(Protocol):
     """A service of one or more processes. All methods are idempotent."""
 
     @property
@@ -22,7 +22,7 @@ class Service(Protocol):
     def prepare(self) -> None:
         """Create directories and write the configuration, before the service starts."""
 
-    def commands(self) -> Sequence[Command]:
+    def commands(self) -> Sequence[ServerCommand]:
         """Return one command for each process."""
 
     def is_ready(self) -> bool:

@@ -17,12 +17,12 @@ from tiering.embedded.env_file import is_local, update_env
 from tiering.embedded.errors import StackError, start_failure
 from tiering.embedded.install import check_cpu
 from tiering.embedded.migration.secantus import is_unfinished, migrate, needs_migration
-from tiering.embedded.mongo import Mongo
+from tiering.embedded.mongo import EmbeddedMongo
 from tiering.embedded.ports import is_port_free, is_port_open
-from tiering.embedded.postgres import Postgres
+from tiering.embedded.postgres import EmbeddedPostgres
 from tiering.embedded.processes import (
-    Command,
-    Process,
+    ProcessIdentity,
+    ServerCommand,
     find_descendants,
     inherited_environment,
     is_running,
@@ -33,12 +33,12 @@ from tiering.embedded.processes import (
     wait_ready,
 )
 from tiering.embedded.programs import EXECUTABLES, choose_program
-from tiering.embedded.progress import Progress
+from tiering.embedded.progress import WaitProgress
 from tiering.embedded.redis_cluster import RedisCluster
-from tiering.embedded.replicas import Replica, Replicas
-from tiering.embedded.s3 import BUCKETS, REGION, S3
-from tiering.embedded.service import Service
-from tiering.embedded.state import Origin, Program, State
+from tiering.embedded.replicas import ReadReplica, ReadReplicas
+from tiering.embedded.s3 import BUCKETS, REGION, EmbeddedS3
+from tiering.embedded.service import EmbeddedService
+from tiering.embedded.state import ProgramOrigin, ServerProgram, StackState
 from tiering.prefect_api import is_reference
 from tiering.settings import Settings, read_variables
 
@@ -71,7 +71,7 @@ def find_given_services(directory: Path | None = None, env_file: Path | None = N
         if any(is_reference(lines.get(name, "")) for name in variables)
     }
     for service, variables in GIVEN_BY.items():
-        port = State(directory).known_port(PORT_NAMES.get(service, service)) if directory else None
+        port = StackState(directory).known_port(PORT_NAMES.get(service, service)) if directory else None
         if any(not is_local(environment[v], port) for v in variables if v in environment):
             given.add(service)
     return given
@@ -105,14 +105,14 @@ class Stack:
             raise StackError("start", ", ".join(sorted(unknown)), "no such service", f"Known: {', '.join(SERVICES)}.")
         self.directory = directory.resolve()
         self._create_directories()
-        self.state = State(self.directory)
+        self.state = StackState(self.directory)
         self._report, self._may_download = report, may_download
-        self.postgres = Postgres(self.state)
-        self.replicas = Replicas(self.state, self.postgres)
-        self.s3 = S3(self.state)
+        self.postgres = EmbeddedPostgres(self.state)
+        self.replicas = ReadReplicas(self.state, self.postgres)
+        self.s3 = EmbeddedS3(self.state)
         self.redis = RedisCluster(self.state)
-        self.mongo = Mongo(self.state)
-        every: tuple[Service, ...] = (self.postgres, self.redis, self.mongo, self.s3)
+        self.mongo = EmbeddedMongo(self.state)
+        every: tuple[EmbeddedService, ...] = (self.postgres, self.redis, self.mongo, self.s3)
         self.unused = self.state.unused() if unused is None else frozenset(unused)
         self._services = {one.name: one for one in every if one.name in set(services) - self.unused}
 
@@ -152,14 +152,14 @@ class Stack:
             self._switch_program(name, program)
         self.state.record_unused(self.unused)
 
-    def changed_programs(self) -> dict[str, Program]:
+    def changed_programs(self) -> dict[str, ServerProgram]:
         """Install what is missing; return the services that `up` will run on another program than the recorded one.
 
         Raises:
             StackError: a program is unavailable, or cannot open its data. Nothing in the stack has been changed.
         """
         chosen = {name: self._choose(name, self._may_download) for name in self._services if name in EXECUTABLES}
-        if "mongo" in chosen and chosen["mongo"].origin is Origin.CONDA:
+        if "mongo" in chosen and chosen["mongo"].origin is ProgramOrigin.CONDA:
             check_cpu()
         if "mongo" in chosen and needs_migration(self.state):
             find_secantus()
@@ -194,12 +194,12 @@ class Stack:
             with self.state.locked():
                 self._stop(self.started_here())
 
-    def started_here(self) -> dict[str, Process]:
+    def started_here(self) -> dict[str, ProcessIdentity]:
         """Return the recorded processes that are live descendants of the current process."""
         mine = set(find_descendants(os.getpid()))
         return {name: process for name, process in self.state.processes().items() if process in mine}
 
-    def status(self) -> dict[str, Process | None]:
+    def status(self) -> dict[str, ProcessIdentity | None]:
         """Return the process of each server, or None for a server that should be running and is not."""
         recorded = self.state.processes()
         alive = {name: process if is_running(process) else None for name, process in recorded.items()}
@@ -382,9 +382,9 @@ class Stack:
                 (self.directory / name).mkdir(exist_ok=True)
                 (self.directory / name).chmod(0o700)
 
-    def _choose(self, service: str, may_download: bool) -> Program:
+    def _choose(self, service: str, may_download: bool) -> ServerProgram:
         is_region = self.directory.parent.name == REGIONS
-        home = State(self.directory.parents[1]) if is_region else None
+        home = StackState(self.directory.parents[1]) if is_region else None
         unused = self.unused
         return choose_program(self.state, service, self._report, may_download=may_download, home=home, unused=unused)
 
@@ -392,7 +392,7 @@ class Stack:
         """Return whether the service's directory belongs to the recorded program."""
         return self.state.program(service) is not None and not (service == "mongo" and is_unfinished(self.state))
 
-    def _switch_program(self, service: str, program: Program) -> None:
+    def _switch_program(self, service: str, program: ServerProgram) -> None:
         """Stop all servers of a service before recording its program: nodes of two versions must not mix."""
         processes = self._find(service) | (self._find("replica") if service == "postgres" else {})
         self._stop({name: process for name, process in processes.items() if is_running(process)})
@@ -400,7 +400,7 @@ class Stack:
         if service == "mongo":
             migrate(self.state, partial(self._report, service))
 
-    def _start(self, service: Service, notify_clients: Callable[[], None] = lambda: None) -> None:
+    def _start(self, service: EmbeddedService, notify_clients: Callable[[], None] = lambda: None) -> None:
         began = time.monotonic()
         if service.name in EXECUTABLES and not self._is_recorded(service.name):  # started without `up`
             self._switch_program(service.name, self._choose(service.name, may_download=False))
@@ -423,7 +423,7 @@ class Stack:
         service.provision()
         self._report(service.name, f"up in {time.monotonic() - began:.1f} s" if missing else "already up")
 
-    def _start_node(self, command: Command) -> None:
+    def _start_node(self, command: ServerCommand) -> None:
         if not is_running(self.state.process(command.name)):
             self._spawn([command])
         if process := self.state.process(command.name):
@@ -446,28 +446,28 @@ class Stack:
             self._start(replica)
         self.postgres.publish_replicas(self.replicas.ports())
 
-    def _remove_replica(self, replica: Replica) -> None:
+    def _remove_replica(self, replica: ReadReplica) -> None:
         if found := replica.find_process():
             self.state.record_process(replica.name, found)
         self._stop(self._find(replica.name))
         replica.clear()
 
-    def _spawn(self, commands: Iterable[Command]) -> None:
+    def _spawn(self, commands: Iterable[ServerCommand]) -> None:
         for command in commands:
             if command.log.exists():
                 command.log.replace(command.log.with_suffix(".previous.log"))
             spawn(command, partial(self.state.record_process, command.name))
             self.state.record_paused(command.name, False)
 
-    def _wait_ready(self, service: Service) -> None:
+    def _wait_ready(self, service: EmbeddedService) -> None:
         """Poll until the service is ready; raise with the end of the log if a process exits or stalls."""
         names = [command.name for command in service.commands()]
-        progress = Progress(partial(self.state.pids, names))
+        progress = WaitProgress(partial(self.state.pids, names))
         while not service.is_ready():
             cause = progress.stalled()
             for command in service.commands():
                 if not is_running(self.state.process(command.name)):
-                    if isinstance(service, Postgres) and service.found_old_shared_memory() and not cause:
+                    if isinstance(service, EmbeddedPostgres) and service.found_old_shared_memory() and not cause:
                         self._spawn([command])
                         continue
                     raise start_failure(command.name, "the process exited", command.log)
@@ -475,14 +475,14 @@ class Stack:
                 raise start_failure(service.name, cause, service.commands()[0].log)
             progress.pause()
 
-    def _find(self, service: str) -> dict[str, Process]:
+    def _find(self, service: str) -> dict[str, ProcessIdentity]:
         recorded = self.state.processes()
         return {name: process for name, process in recorded.items() if name == service or name.split("-")[0] == service}
 
-    def _stop(self, processes: dict[str, Process]) -> None:
+    def _stop(self, processes: dict[str, ProcessIdentity]) -> None:
         """Stop processes in parallel, each with its program's signal for a fast, clean shutdown."""
 
-        def end(name: str, process: Process) -> None:
+        def end(name: str, process: ProcessIdentity) -> None:
             # To PostgreSQL, SIGINT means a fast shutdown; on SIGTERM it waits for all clients to disconnect.
             how = signal.SIGINT if name.split("-")[0] in ("postgres", "replica") else signal.SIGTERM
             self._report(name, "stopping")

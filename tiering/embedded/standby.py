@@ -10,9 +10,9 @@ from pathlib import Path
 import psycopg2
 from typing_extensions import override
 
-from tiering.embedded.postgres import USER, Postgres
+from tiering.embedded.postgres import USER, EmbeddedPostgres
 from tiering.embedded.processes import chown_to_nobody, run_tool
-from tiering.embedded.state import State, write_private
+from tiering.embedded.state import StackState, write_private
 
 CONFIGURATION = """
 hot_standby = on
@@ -25,8 +25,8 @@ primary_slot_name = '{slot}'
 TERMINATE_MILLISECONDS_MAX = 30_000
 
 
-class Standby(Postgres):
-    """Replicates a primary until it is promoted, and then behaves as `Postgres`.
+class StandbyPostgres(EmbeddedPostgres):
+    """Replicates a primary until it is promoted, and then behaves as `EmbeddedPostgres`.
 
     Args:
         state: the state of its own stack.
@@ -34,11 +34,17 @@ class Standby(Postgres):
         port: returns the port at which it reaches the primary.
         label: its application_name on the primary.
         slot: the replication slot that retains WAL for it.
-        name: as for `Postgres`.
+        name: as for `EmbeddedPostgres`.
     """
 
     def __init__(
-        self, state: State, primary: Postgres, port: Callable[[], int], label: str, slot: str, name: str = "postgres"
+        self,
+        state: StackState,
+        primary: EmbeddedPostgres,
+        port: Callable[[], int],
+        label: str,
+        slot: str,
+        name: str = "postgres",
     ) -> None:
         super().__init__(state, name)
         self._primary, self._primary_port, self._label, self.slot = primary, port, label, slot

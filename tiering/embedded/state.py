@@ -21,14 +21,14 @@ from typing import Any, TextIO
 
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Process, is_running
+from tiering.embedded.processes import ProcessIdentity, is_running
 
 log = logging.getLogger(__name__)
 
 LOCK_POLL_SECONDS, LOCK_QUIET_SECONDS, LOCK_SECONDS_MAX = 0.05, 5.0, 1800.0
 
 
-class Origin(StrEnum):
+class ProgramOrigin(StrEnum):
     """Where a server program comes from."""
 
     CONDA = "conda-forge"
@@ -37,19 +37,19 @@ class Origin(StrEnum):
 
 
 @dataclass(frozen=True)
-class Program:
+class ServerProgram:
     """The server program that writes a data directory. `version` and `path` may be empty if it was not recorded."""
 
     product: str
     version: tuple[int, ...]
     path: str
-    origin: Origin
+    origin: ProgramOrigin
 
     def __str__(self) -> str:
         return f"{self.product} {'.'.join(map(str, self.version))}".strip()
 
 
-class State:
+class StackState:
     """Thread-safe access to stack.json. Ports and passwords are chosen on first use and then kept."""
 
     def __init__(self, directory: Path) -> None:
@@ -110,7 +110,7 @@ class State:
         with self._editing("secrets") as known:
             return str(known.setdefault(name, generate_key()))
 
-    def copy_secrets(self, other: State) -> None:
+    def copy_secrets(self, other: StackState) -> None:
         """Use the passwords of the stack that this one replicates. One that differs starts a rotation."""
         for name, value in other._read("secrets").items():
             with self._editing("secrets") as known:
@@ -154,30 +154,30 @@ class State:
         """Return when a password was last rotated; None if it never was."""
         return self._read("changed").get(name)
 
-    def program(self, service: str) -> Program | None:
+    def program(self, service: str) -> ServerProgram | None:
         """Return the program that writes a service's directory; None if it has not been recorded yet."""
         if (found := self._read("programs").get(service)) is None:
             return None
-        return Program(found["product"], tuple(found["version"]), found["path"], Origin(found["origin"]))
+        return ServerProgram(found["product"], tuple(found["version"]), found["path"], ProgramOrigin(found["origin"]))
 
-    def record_program(self, service: str, program: Program) -> None:
+    def record_program(self, service: str, program: ServerProgram) -> None:
         """Record the program that writes a service's directory from now on."""
         with self._editing("programs") as programs:
             programs[service] = asdict(program)
 
-    def process(self, name: str) -> Process | None:
+    def process(self, name: str) -> ProcessIdentity | None:
         """Return the process last started under this name; it may have exited since."""
         return self.processes().get(name)
 
-    def processes(self) -> dict[str, Process]:
+    def processes(self) -> dict[str, ProcessIdentity]:
         """Return every recorded process by name."""
-        return {name: Process(**found) for name, found in self._read("processes").items()}
+        return {name: ProcessIdentity(**found) for name, found in self._read("processes").items()}
 
     def pids(self, names: Collection[str]) -> list[int]:
         """Return the pids that are recorded under these names."""
         return [process.pid for name, process in self.processes().items() if name in names]
 
-    def record_process(self, name: str, process: Process | None) -> None:
+    def record_process(self, name: str, process: ProcessIdentity | None) -> None:
         """Record a process under a name; None removes the record."""
         with self._editing("processes") as processes:
             if process is None:
@@ -217,12 +217,12 @@ class State:
             expected.clear()
             expected.update(dict.fromkeys(sorted(names), True))
 
-    def supervisor(self) -> Process | None:
+    def supervisor(self) -> ProcessIdentity | None:
         """Return the process of `tiering up --foreground`, if it is running."""
         recorded = self._read("supervisor")
-        return Process(**recorded) if recorded and is_running(Process(**recorded)) else None
+        return ProcessIdentity(**recorded) if recorded and is_running(ProcessIdentity(**recorded)) else None
 
-    def record_supervisor(self, process: Process) -> None:
+    def record_supervisor(self, process: ProcessIdentity) -> None:
         """Record the process of `tiering up --foreground`."""
         with self._editing("supervisor") as recorded:
             recorded.update(asdict(process))

@@ -7,47 +7,52 @@ import re
 import shutil
 from pathlib import Path
 
-from tiering.embedded.state import Origin, Program
+from tiering.embedded.state import ProgramOrigin, ServerProgram
 
 LARGE_DISK_OFFSET_BYTES = 5
 """The SeaweedFS wheel is a large-disk build; standard builds write 4-byte offsets, and neither reads the other's."""
 
 
-def detect_writer(stack: Path, service: str) -> Program | None:
+def detect_writer(stack: Path, service: str) -> ServerProgram | None:
     """Identify the program that wrote a service's directory; None if there is no data that requires one."""
     detect = {"postgres": _postgres, "redis": _redis, "mongo": _mongo, "s3": _s3}[service]
     return detect(stack / service)
 
 
-def _postgres(directory: Path) -> Program | None:
+def _postgres(directory: Path) -> ServerProgram | None:
     if not (directory / "PG_VERSION").exists():
         return None
     version = (int((directory / "PG_VERSION").read_text()),)
     options = directory / "postmaster.opts"  # the command line of the last start
     path = options.read_text().partition(' "')[0] if options.exists() else ""
     is_from_wheel = not path or "/pgserver/pginstall/" in path
-    return Program("PostgreSQL", version, "" if is_from_wheel else path, Origin.WHEEL if is_from_wheel else Origin.PATH)
+    return ServerProgram(
+        "PostgreSQL",
+        version,
+        "" if is_from_wheel else path,
+        ProgramOrigin.WHEEL if is_from_wheel else ProgramOrigin.PATH,
+    )
 
 
-def _redis(directory: Path) -> Program | None:
+def _redis(directory: Path) -> ServerProgram | None:
     writers = []
     for snapshot in directory.glob("*/appendonlydir/*.base.rdb"):
         with snapshot.open("rb") as file:
             if found := re.search(rb"(redis|valkey)-ver.(\d+)\.(\d+)", file.read(64), re.DOTALL):
                 writers.append((found[1].decode().title(), (int(found[2]), int(found[3]))))
-    return Program(*max(writers), "", Origin.WHEEL) if writers else None
+    return ServerProgram(*max(writers), "", ProgramOrigin.WHEEL) if writers else None
 
 
-def _mongo(directory: Path) -> Program | None:
+def _mongo(directory: Path) -> ServerProgram | None:
     """Follow the link to a `mongod` from PATH. A SecantusDB directory has none, and is migrated instead."""
     link = directory / "mongod"
-    return Program("MongoDB", (), str(link.readlink()), Origin.PATH) if link.is_symlink() else None
+    return ServerProgram("MongoDB", (), str(link.readlink()), ProgramOrigin.PATH) if link.is_symlink() else None
 
 
-def _s3(directory: Path) -> Program | None:
+def _s3(directory: Path) -> ServerProgram | None:
     volume = next((file for file in directory.glob("*.vif") if file.stat().st_size), None)
     if volume is None:
         return None
     if json.loads(volume.read_text()).get("bytesOffset") == LARGE_DISK_OFFSET_BYTES:
-        return Program("SeaweedFS", (), "", Origin.WHEEL)
-    return Program("SeaweedFS", (), shutil.which("weed") or "", Origin.PATH)
+        return ServerProgram("SeaweedFS", (), "", ProgramOrigin.WHEEL)
+    return ServerProgram("SeaweedFS", (), shutil.which("weed") or "", ProgramOrigin.PATH)

@@ -16,18 +16,18 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay
 
 from tiering import errors
 from tiering.erasure import certificate, lake, regions, rounds, samples, search
-from tiering.erasure.plan import Outstanding, Person, refused
-from tiering.erasure.proof import Proof
+from tiering.erasure.plan import DataSubject, OutstandingPlace, refused
+from tiering.erasure.proof import ErasureProof
 from tiering.erasure.proof import verify as verify
 from tiering.erasure.rounds import ErasurePlan as ErasurePlan
 from tiering.erasure.rounds import plan_erasure as plan_erasure
 from tiering.erasure.search import datasets as datasets
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
-from tiering.erasure.stores.ledger import Erasure
+from tiering.erasure.stores.ledger import RunningErasure
 from tiering.ingest.platform.stores import ledger as migration
 from tiering.lifecycle import erased, marks, readable
-from tiering.lifecycle.plan.compliance import Erased, ErasureRegistry, ErasureRequest, keyed_hash
+from tiering.lifecycle.plan.compliance import ErasedSubject, ErasureRegistry, ErasureRequest, keyed_hash
 from tiering.model import Dataset
 from tiering.model.text import plural
 from tiering.stores.ledger.compliance import server_time
@@ -38,7 +38,7 @@ WAIT_SECONDS = 600.0
 
 def erase(
     stores: Stores,
-    person: Person,
+    person: DataSubject,
     reason: str,
     actor: str,
     now: datetime,
@@ -157,15 +157,15 @@ def _wait_for_migration(stores: Stores, wait_seconds: float) -> None:
 
 def _erase_again(
     stores: Stores,
-    one: Erased,
+    one: ErasedSubject,
     name: str,
     skipped: Collection[str],
-    missing: Sequence[Outstanding],
+    missing: Sequence[OutstandingPlace],
     now: datetime,
     actor: str,
     dry_run: bool,
 ) -> Iterator[str]:
-    person, first = Person(name, one.until, one.later), one.first
+    person, first = DataSubject(name, one.until, one.later), one.first
     plan = plan_erasure(stores, person, skipped)
     certified = erasures.kept_places(stores.warm, first.subject_hash)
     blocked = [obstacle for obstacle in plan.obstacles if obstacle.place not in certified]
@@ -177,20 +177,23 @@ def _erase_again(
         erasure = certificate.open_erasure(stores, replace(first, until=one.until, later=(), asked_by=actor))
         plan = rounds.run(stores, plan, person, erasure, now, actor, WAIT_SECONDS, skipped)
         purged = _purge_regions(stores, erased.registry(stores, is_synchronized=True), erasure)
-        proof, outstanding = asdict(Proof.of_search(plan.found)), [*missing, *purged.outstanding(first.subject_hash)]
+        proof, outstanding = (
+            asdict(ErasureProof.of_search(plan.found)),
+            [*missing, *purged.outstanding(first.subject_hash)],
+        )
         issued = certificate.issue(stores, erasure, proof, outstanding, now, actor, stays_open=bool(plan.erasable))
         text += f"; the certificate is {issued['object']}"
     yield f"{text}."
     yield from (f"Erasure {first.erasure_id} is outstanding in {obstacle}." for obstacle in blocked)
 
 
-def _named_in_manifests(stores: Stores, proof: Proof) -> list[Dataset]:
+def _named_in_manifests(stores: Stores, proof: ErasureProof) -> list[Dataset]:
     """List the datasets with a trace in their Iceberg metadata: manifests keep the bounds of deleted files."""
     places = [hit.place for hit in proof.hits if ".avro" in hit.place]
     return [one for one in datasets(stores) if any(stores.lake.metadata_prefix(one.name) in place for place in places)]
 
 
-def _purge_regions(stores: Stores, registry: ErasureRegistry, erasure: Erasure) -> regions.Purged:
+def _purge_regions(stores: Stores, registry: ErasureRegistry, erasure: RunningErasure) -> regions.PurgeResult:
     purged = regions.purge(stores, registry, erased.erased_objects(stores, is_synchronized=True))
     erasures.record_regions(stores.warm, erasure, purged.deleted)
     return purged
@@ -209,7 +212,7 @@ def _keep_checked(stores: Stores, before: ErasureRegistry, after: ErasureRegistr
 
 
 def _finish(
-    stores: Stores, now: datetime, actor: str, missing: Sequence[Outstanding] | None, *, dry_run: bool = False
+    stores: Stores, now: datetime, actor: str, missing: Sequence[OutstandingPlace] | None, *, dry_run: bool = False
 ) -> list[str]:
     """Issue a new certificate for each erasure of which less is outstanding now.
 
@@ -223,7 +226,7 @@ def _finish(
     requests = {request.subject_hash: request for request in registry.requests}
     configured, done = {stores.region, *stores.open_regions()}, []
     for earlier in unfinished:
-        listed = [Outstanding(**one) for one in earlier["outstanding"]]
+        listed = [OutstandingPlace(**one) for one in earlier["outstanding"]]
         outstanding = [
             *(missing if missing is not None else (one for one in listed if one.store != "region")),
             *(one for one in listed if one.store == "region" and one.place not in configured),

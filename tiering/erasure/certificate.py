@@ -14,9 +14,9 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from tiering import errors
-from tiering.erasure.plan import OUT_OF_REACH, Outstanding, certificate_text
+from tiering.erasure.plan import OUT_OF_REACH, OutstandingPlace, certificate_text
 from tiering.erasure.stores import ledger as erasures
-from tiering.erasure.stores.ledger import Erasure
+from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle import compliance
 from tiering.lifecycle.audit import anchor_head
 from tiering.lifecycle.plan.compliance import ErasureCertificate, ErasureRegistry, ErasureRequest
@@ -36,7 +36,7 @@ def salt_for(registry: ErasureRegistry, name: str) -> bytes:
     return bytes.fromhex(registry.requests[0].salt) if registry.requests else secrets.token_bytes(32)
 
 
-def open_erasure(stores: Stores, request: ErasureRequest) -> Erasure:
+def open_erasure(stores: Stores, request: ErasureRequest) -> RunningErasure:
     """Record a request and start its erasure, or resume the person's open one. The id and start are filled in here."""
     rows = [row for row in erasure_rows(stores.warm) if row.subject_hash == request.subject_hash]
     if row := next((row for row in rows if row.closed_at is None), None):
@@ -49,14 +49,14 @@ def open_erasure(stores: Stores, request: ErasureRequest) -> Erasure:
     if row is None:
         erasures.put_erasure(stores.warm, request, request.asked_by, "erase-begun")
     follows = next((row.erasure_id for row in rows if row.closed_at), None)
-    return Erasure(request, follows)
+    return RunningErasure(request, follows)
 
 
 def issue(
     stores: Stores,
-    erasure: Erasure,
+    erasure: RunningErasure,
     proof: Mapping[str, Any],
-    outstanding: Sequence[Outstanding],
+    outstanding: Sequence[OutstandingPlace],
     now: datetime,
     actor: str,
     *,

@@ -11,22 +11,22 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 
-from tiering.erasure.plan import Person, PersonRows, Spared
+from tiering.erasure.plan import DataSubject, PersonRows, Spared
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import mongo as person_documents
-from tiering.erasure.stores.ledger import Erasure
+from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle.documents.trash import is_trash
 from tiering.lifecycle.plan.compliance import subject_path
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.document_time import time_field
 from tiering.policy.spans import unit_of
 from tiering.stores.ledger.trash import recount_unit
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 
-def find(stores: Stores, dataset: Dataset, person: Person) -> list[PersonRows]:
+def find(stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
     """Find the collections of a dataset that contain the person's documents, and count them per unit."""
     places = []
     for store, documents in servers(stores):
@@ -45,7 +45,7 @@ def subjects(stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime |
 
 
 def times_after(
-    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: Person, until: datetime
+    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
 ) -> Iterator[datetime]:
     """Yield the times of the person's documents in these places that are dated after `until`."""
     of = dict(servers(stores))
@@ -53,11 +53,11 @@ def times_after(
         yield from (at for at in _times(of[store], collection, dataset, person) if at and at > until)
 
 
-def _times(documents: Documents, collection: str, dataset: Dataset, person: Person) -> list[datetime | None]:
+def _times(documents: MongoDatabase, collection: str, dataset: Dataset, person: DataSubject) -> list[datetime | None]:
     return person_documents.times_of(documents, collection, subject_path(dataset), person.name, time_field(dataset))
 
 
-def servers(stores: Stores) -> list[tuple[str, Documents]]:
+def servers(stores: Stores) -> list[tuple[str, MongoDatabase]]:
     """List the configured MongoDB databases; one that serves both tiers is listed once."""
     known = [("hot", stores.hot_documents), ("warm", stores.warm_documents)]
     if known[0][1].url.get_secret_value() == known[1][1].url.get_secret_value():
@@ -65,7 +65,7 @@ def servers(stores: Stores) -> list[tuple[str, Documents]]:
     return [(store, documents) for store, documents in known if documents.url.get_secret_value()]
 
 
-def _collections(documents: Documents, dataset: Dataset) -> list[str]:
+def _collections(documents: MongoDatabase, dataset: Dataset) -> list[str]:
     name = dataset.name
     read_copy = re.compile(rf"(stage_)?rehydrated_{re.escape(name)}_\d{{8}}(t\d\d)?_g\d+")
     return [
@@ -76,7 +76,12 @@ def _collections(documents: Documents, dataset: Dataset) -> list[str]:
 
 
 def erase(
-    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: Person, erasure: Erasure, spared: Spared
+    stores: Stores,
+    dataset: Dataset,
+    places: Sequence[PersonRows],
+    person: DataSubject,
+    erasure: RunningErasure,
+    spared: Spared,
 ) -> None:
     """Delete the documents found, except in the spared time ranges, and update the counts of warm units.
 
@@ -105,7 +110,7 @@ def erase(
 
 
 def _recount(
-    stores: Stores, dataset: Dataset, documents: Documents, collection: str, begins: Sequence[datetime]
+    stores: Stores, dataset: Dataset, documents: MongoDatabase, collection: str, begins: Sequence[datetime]
 ) -> None:
     """Update the ledger's counts of warm units, and remove units that are now empty."""
     for begin in begins:

@@ -19,10 +19,10 @@ import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.erasure.plan import Outstanding, Person, PersonRows, begin_in_key, minus
+from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, begin_in_key, minus
 from tiering.erasure.stores import lake as person_parquet
 from tiering.erasure.stores import ledger as erasures
-from tiering.erasure.stores.ledger import Erasure
+from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle import compliance
 from tiering.lifecycle.documents import rehydrate as rehydrate_documents
 from tiering.lifecycle.documents.collections import fingerprint_file
@@ -54,7 +54,7 @@ FAR = datetime(9999, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
-class Rewritten:
+class RewrittenFile:
     """A unit's file before and after the rewrite. `new` is None if it contained only the person's rows."""
 
     old: UnitRecord
@@ -82,7 +82,7 @@ def open_object(stores: Stores, objects: S3Objects, key: str) -> Iterator[IO[byt
         yield file
 
 
-def find(stores: Stores, dataset: Dataset, person: Person, skipped: Collection[str] = ()) -> list[PersonRows]:
+def find(stores: Stores, dataset: Dataset, person: DataSubject, skipped: Collection[str] = ()) -> list[PersonRows]:
     """Find the objects of a dataset that contain the person's rows, including superseded and unknown ones.
 
     A superseded object that is too damaged to be searched counts as having one such row, and so is deleted.
@@ -116,7 +116,7 @@ def find(stores: Stores, dataset: Dataset, person: Person, skipped: Collection[s
 
 
 def times_after(
-    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: Person, until: datetime
+    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
 ) -> Iterator[datetime]:
     """Yield the times of the person's rows in these places that are dated after `until`."""
     for key in (stores.key(item.place) for item in places if item.store == "lake"):
@@ -124,11 +124,11 @@ def times_after(
             yield from person_parquet.times_after(file, dataset, person, until)
 
 
-def missing(stores: Stores, datasets: Iterable[Dataset], ignored: Collection[str] = ()) -> list[Outstanding]:
+def missing(stores: Stores, datasets: Iterable[Dataset], ignored: Collection[str] = ()) -> list[OutstandingPlace]:
     """List the cold units that cannot be searched because their object is missing, except the keys `ignored`."""
     until = "the object is back; `tiering reconcile` then erases in it"
     return [
-        Outstanding("lake", record.location, f"the object of {record.unit.name} is missing", until)
+        OutstandingPlace("lake", record.location, f"the object of {record.unit.name} is missing", until)
         for dataset in datasets
         for record in _absent(stores, dataset)
         if stores.key(record.location) not in ignored
@@ -151,8 +151,8 @@ def erase(
     stores: Stores,
     dataset: Dataset,
     places: Sequence[PersonRows],
-    person: Person,
-    erasure: Erasure,
+    person: DataSubject,
+    erasure: RunningErasure,
     now: datetime,
     actor: str,
 ) -> None:
@@ -167,7 +167,7 @@ def erase(
     purge(stores, dataset, places, erasure, actor)
 
 
-def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: Person) -> Rewritten:
+def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: DataSubject) -> RewrittenFile:
     with fetched(stores, record) as old, tempfile.TemporaryFile(dir=stores.scratch_dir) as new:
         columns = person_parquet.columns_of(old)
 
@@ -190,7 +190,7 @@ def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: Perso
         removed = fingerprint_file(dataset, rows(keep=False), compared)
         expected = minus(whole, removed)
         if expected.row_count == 0:
-            return Rewritten(record, None, removed.row_count)
+            return RewrittenFile(record, None, removed.row_count)
         old.seek(0)
         about, order = read_footer(old)[0], dataset.sort or dataset.key
         footer = about.footer if about else None
@@ -207,7 +207,7 @@ def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: Perso
         require_equal(
             str(record.unit), expected, fingerprint_file(dataset, parquet.read_parquet_batches(file, columns), compared)
         )
-    return Rewritten(record, made, removed.row_count)
+    return RewrittenFile(record, made, removed.row_count)
 
 
 def _fingerprint_columns(dataset: Dataset, record: UnitRecord, columns: tuple[Column, ...]) -> tuple[Column, ...]:
@@ -218,7 +218,9 @@ def _fingerprint_columns(dataset: Dataset, record: UnitRecord, columns: tuple[Co
     return tuple(column for column in columns if column.name in names)
 
 
-def _swap(stores: Stores, dataset: Dataset, rewritten: Sequence[Rewritten], erasure: Erasure, actor: str) -> None:
+def _swap(
+    stores: Stores, dataset: Dataset, rewritten: Sequence[RewrittenFile], erasure: RunningErasure, actor: str
+) -> None:
     """Publish the new files and retire the old ones in one transaction. Units that changed meanwhile are skipped."""
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         _lock_publishing(connection, dataset)
@@ -259,7 +261,7 @@ def _lock_publishing(connection: Connection, dataset: Dataset) -> None:
     execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"tiering.publish.{dataset.name}",))
 
 
-def purge(stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasure: Erasure, actor: str) -> None:
+def purge(stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasure: RunningErasure, actor: str) -> None:
     """Delete what still refers to the person: all versions of the old files, snapshots and unreferenced manifests.
 
     Idempotent, and useful even without `places`, because a killed run may have left manifests behind. It holds the

@@ -36,7 +36,7 @@ Spared = Sequence[tuple[datetime, datetime]]
 
 
 @dataclass(frozen=True, slots=True)
-class Person:
+class DataSubject:
     """The data subject of an erasure. `repr` omits the name.
 
     An erasure that is applied again covers only the rows that are dated up to `until` or at one of the times `later`.
@@ -93,7 +93,7 @@ class PersonRows:
 
 
 @dataclass(frozen=True, slots=True)
-class Obstacle:
+class ErasureObstacle:
     """Why one unit's rows in one location cannot be erased yet. `until` is None if there is no end date."""
 
     dataset: str
@@ -110,7 +110,7 @@ class Obstacle:
 
 
 @dataclass(frozen=True, slots=True)
-class Outstanding:
+class OutstandingPlace:
     """A place that an erasure could not reach: a lake object that cannot be read, Redis, or another region.
 
     Attributes:
@@ -136,10 +136,10 @@ def begin_in_key(key: str) -> datetime | None:
 class ErasureRefused(PermanentError):
     """A legal hold or object lock blocks the erasure, and nothing was changed. `obstacles` has the details."""
 
-    obstacles: tuple[Obstacle, ...] = ()
+    obstacles: tuple[ErasureObstacle, ...] = ()
 
 
-def refused(obstacles: Sequence[Obstacle]) -> ErasureRefused:
+def refused(obstacles: Sequence[ErasureObstacle]) -> ErasureRefused:
     """Create the error that lists every obstacle."""
     hint = "Lift the holds, wait for the locks to expire, or erase everything else now with --except-locked."
     error = ErasureRefused("erase", "the person", "; ".join(map(str, obstacles)), hint)

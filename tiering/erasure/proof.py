@@ -1,7 +1,7 @@
 """Verify an erasure by scanning every object version, text column, document and Redis key for the person's name.
 
-The name matches as a whole value in subject columns and as a word elsewhere; see `Person.pattern`. Short names occur by
-chance in raw bytes, so they are searched for only in decoded data.
+The name matches as a whole value in subject columns and as a word elsewhere; see `DataSubject.pattern`. Short names
+occur by chance in raw bytes, so they are searched for only in decoded data.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.erasure.documents import servers
-from tiering.erasure.plan import Person, PersonRows
+from tiering.erasure.plan import DataSubject, PersonRows
 from tiering.erasure.regions import other_regions
 from tiering.erasure.stores import lake as person_parquet
 from tiering.erasure.stores import mongo as person_documents
@@ -39,7 +39,7 @@ _SYNC_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Hit:
+class SubjectMention:
     """A location that mentions the person, and a description of the match."""
 
     place: str
@@ -47,43 +47,45 @@ class Hit:
 
 
 @dataclass(frozen=True, slots=True)
-class Proof:
+class ErasureProof:
     """How much was scanned, and every location that mentions the person. A complete erasure has no hits."""
 
     objects: int
     tables: int
     collections: int
     keys: int
-    hits: tuple[Hit, ...]
+    hits: tuple[SubjectMention, ...]
     is_subjects_only: bool = False
 
     @classmethod
-    def of_search(cls, found: Iterable[PersonRows]) -> Proof:
+    def of_search(cls, found: Iterable[PersonRows]) -> ErasureProof:
         """Make the proof of an erasure that was applied again. A full scan would also find the person's later rows."""
-        return cls(0, 0, 0, 0, tuple(Hit(item.place, plural(item.row_count, "row")) for item in found), True)
+        return cls(0, 0, 0, 0, tuple(SubjectMention(item.place, plural(item.row_count, "row")) for item in found), True)
 
 
-def verify(stores: Stores, person: Person, skipped_regions: Collection[str] = ()) -> Proof:
+def verify(stores: Stores, person: DataSubject, skipped_regions: Collection[str] = ()) -> ErasureProof:
     """Scan every store and the other regions' lake buckets for a person. Read-only."""
     objects, in_objects = _buckets(stores, person, skipped_regions)
     tables, in_tables = _tables(stores, person)
     keys, kinds = person_redis.mentions(stores.heat, person.is_in)
-    in_redis = [Hit(f"redis {kind}", plural(kinds.count(kind), "key")) for kind in sorted(set(kinds))]
+    in_redis = [SubjectMention(f"redis {kind}", plural(kinds.count(kind), "key")) for kind in sorted(set(kinds))]
     collections, in_documents = _documents(stores, person)
-    return Proof(objects, tables, collections, keys, (*in_objects, *in_tables, *in_documents, *in_redis))
+    return ErasureProof(objects, tables, collections, keys, (*in_objects, *in_tables, *in_documents, *in_redis))
 
 
-def _documents(stores: Stores, person: Person) -> tuple[int, list[Hit]]:
+def _documents(stores: Stores, person: DataSubject) -> tuple[int, list[SubjectMention]]:
     count, hits = 0, []
     for store, documents in servers(stores):
         for collection in documents.collections():
             count += 1
             if batches := person_documents.mentions(documents, collection, person.is_in):
-                hits.append(Hit(f"{store}:{collection}", f"{plural(batches, 'batch', 'batches')} of documents"))
+                hits.append(
+                    SubjectMention(f"{store}:{collection}", f"{plural(batches, 'batch', 'batches')} of documents")
+                )
     return count, hits
 
 
-def _buckets(stores: Stores, person: Person, skipped_regions: Collection[str]) -> tuple[int, list[Hit]]:
+def _buckets(stores: Stores, person: DataSubject, skipped_regions: Collection[str]) -> tuple[int, list[SubjectMention]]:
     """Scan this region's lake bucket, and in the others every object version that is not a copy of one here."""
     listed = list(stores.objects.versions())
     count, hits = _objects(stores, "", stores.objects, listed, person)
@@ -100,14 +102,14 @@ def _buckets(stores: Stores, person: Person, skipped_regions: Collection[str]) -
             more_count, more_hits = _objects(stores, f"{region}: ", bucket, more, person)
             count, hits = count + more_count, hits + more_hits
         except errors.TieringError as exc:
-            hits.append(Hit(f"region {region}", f"cannot be scanned: {exc.cause}"))
+            hits.append(SubjectMention(f"region {region}", f"cannot be scanned: {exc.cause}"))
     return count, hits
 
 
 def _objects(
-    stores: Stores, label: str, bucket: S3Objects, listed: Sequence[ObjectVersion], person: Person
-) -> tuple[int, list[Hit]]:
-    hits = [Hit(f"{label}bucket", "the name of an object") for v in listed if person.is_in(v.key)]
+    stores: Stores, label: str, bucket: S3Objects, listed: Sequence[ObjectVersion], person: DataSubject
+) -> tuple[int, list[SubjectMention]]:
+    hits = [SubjectMention(f"{label}bucket", "the name of an object") for v in listed if person.is_in(v.key)]
     bodies = [v for v in listed if not v.is_delete_marker]
     with ThreadPoolExecutor(PARALLEL_READS, "erase-proof") as pool:
         for object_hits in pool.map(lambda version: _object(stores, label, bucket, version, person), bodies):
@@ -115,7 +117,9 @@ def _objects(
     return len(bodies), hits
 
 
-def _object(stores: Stores, label: str, bucket: S3Objects, version: ObjectVersion, person: Person) -> list[Hit]:
+def _object(
+    stores: Stores, label: str, bucket: S3Objects, version: ObjectVersion, person: DataSubject
+) -> list[SubjectMention]:
     place = label + bucket.location(version.key) + ("" if version.is_latest else f" version {version.version_id}")
     with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
         try:
@@ -126,10 +130,10 @@ def _object(stores: Stores, label: str, bucket: S3Objects, version: ObjectVersio
         if file.tell() == 0:
             return []
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-            return [Hit(place, text) for text in _in_bytes(stores, version.key, file, data, person)]
+            return [SubjectMention(place, text) for text in _in_bytes(stores, version.key, file, data, person)]
 
 
-def _in_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, person: Person) -> Iterator[str]:
+def _in_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, person: DataSubject) -> Iterator[str]:
     if not person.is_weak and person.pattern.search(data):
         yield "raw bytes"
     if data[:4] == b"PAR1":
@@ -153,7 +157,7 @@ def _in_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, person
         yield "text"
 
 
-def _in_avro(block: bytes, person: Person) -> bool:
+def _in_avro(block: bytes, person: DataSubject) -> bool:
     """Search an Avro block. A weak name must be a whole value, so it must follow its zigzag-encoded length."""
     name = person.name.encode()
     return bytes([2 * len(name)]) + name in block if person.is_weak else person.is_in(block)
@@ -216,7 +220,7 @@ _CODECS: dict[bytes, Callable[[bytes], bytes]] = {
 }
 
 
-def _tables(stores: Stores, person: Person) -> tuple[int, list[Hit]]:
+def _tables(stores: Stores, person: DataSubject) -> tuple[int, list[SubjectMention]]:
     count, hits = 0, []
     for _, database in databases(stores):
         with database.transaction("scan", database.name, read_only=True) as connection:
@@ -224,9 +228,9 @@ def _tables(stores: Stores, person: Person) -> tuple[int, list[Hit]]:
             listed = tables_with_text(connection, stores.policies.datasets)
             for table, columns in listed:
                 for column, value_count in mentions(connection, table, columns, person.is_weak):
-                    hits.append(Hit(table, f"{plural(value_count, 'value')} of column {column}"))
+                    hits.append(SubjectMention(table, f"{plural(value_count, 'value')} of column {column}"))
             hits += [
-                Hit(column, "planner statistics")
+                SubjectMention(column, "planner statistics")
                 for column in statistics_mentions(connection, stores.policies.datasets)
             ]
         count += len(listed)

@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.erasure import lake
-from tiering.erasure.plan import Outstanding, begin_in_key
+from tiering.erasure.plan import OutstandingPlace, begin_in_key
 from tiering.erasure.search import datasets, names_in
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.model import Dataset, Tier
@@ -26,7 +26,7 @@ from tiering.stores.opening import Stores
 
 
 @dataclass
-class Purged:
+class PurgeResult:
     """What was deleted in the other regions, and what is left.
 
     Attributes:
@@ -35,9 +35,9 @@ class Purged:
     """
 
     deleted: dict[str, int] = field(default_factory=dict)
-    left: list[tuple[Outstanding, set[str] | None]] = field(default_factory=list)
+    left: list[tuple[OutstandingPlace, set[str] | None]] = field(default_factory=list)
 
-    def outstanding(self, subject_hash: str) -> list[Outstanding]:
+    def outstanding(self, subject_hash: str) -> list[OutstandingPlace]:
         """List what is left of one person."""
         return [one for one, hashes in self.left if hashes is None or subject_hash in hashes]
 
@@ -56,33 +56,35 @@ def other_regions(stores: Stores) -> dict[str, S3Objects | errors.TieringError]:
     return regions
 
 
-def purge(stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str], *, dry_run: bool = False) -> Purged:
+def purge(
+    stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str], *, dry_run: bool = False
+) -> PurgeResult:
     """Delete the erased people's objects in every other region. Idempotent; a region that fails is listed as left.
 
     A dry run only finds out which regions are reachable.
     """
-    purged = Purged()
+    purged = PurgeResult()
     for region, bucket in other_regions(stores).items():
         try:
             if isinstance(bucket, errors.TieringError):
                 raise bucket
             for dataset in [] if dry_run else datasets(stores):
-                _Mirror(stores, region, bucket, dataset, purged).purge(registry, erased_keys)
+                _MirroredDataset(stores, region, bucket, dataset, purged).purge(registry, erased_keys)
         except errors.TieringError as exc:
             until = "the region is reachable; `tiering mirror` or `tiering reconcile` then erases there"
-            purged.left.append((Outstanding("region", region, exc.cause, until), None))
+            purged.left.append((OutstandingPlace("region", region, exc.cause, until), None))
     return purged
 
 
 @dataclass(frozen=True)
-class _Mirror:
+class _MirroredDataset:
     """One dataset in one other region."""
 
     stores: Stores
     region: str
     bucket: S3Objects
     dataset: Dataset
-    purged: Purged
+    purged: PurgeResult
 
     def purge(self, registry: ErasureRegistry, erased_keys: Collection[str]) -> None:
         prefixes = (f"lake/{self.dataset.name}/", self.stores.lake.metadata_prefix(self.dataset.name))
@@ -143,4 +145,4 @@ class _Mirror:
             self.stores.objects.copy_to(self.bucket, key, file)
 
     def _leave(self, key: str, text: str, until: str, hashes: set[str] | None) -> None:
-        self.purged.left.append((Outstanding("region", self.region, f"{key}: {text}", until), hashes))
+        self.purged.left.append((OutstandingPlace("region", self.region, f"{key}: {text}", until), hashes))

@@ -15,11 +15,11 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_r
 from tiering import errors
 from tiering.access.plan.sessions import keys_of
 from tiering.erasure import documents, lake, samples, tables
-from tiering.erasure.plan import Obstacle, Person, PersonRows
+from tiering.erasure.plan import DataSubject, ErasureObstacle, PersonRows
 from tiering.erasure.search import datasets
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
-from tiering.erasure.stores.ledger import Erasure
+from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import marks
 from tiering.lifecycle.cache import invalidate_cache
@@ -38,7 +38,7 @@ class ErasurePlan:
     """The locations of a person's rows, and the holds and locks that block their erasure."""
 
     found: tuple[PersonRows, ...]
-    obstacles: tuple[Obstacle, ...]
+    obstacles: tuple[ErasureObstacle, ...]
 
     @property
     def erasable(self) -> list[PersonRows]:
@@ -50,7 +50,7 @@ class ErasurePlan:
         return [item for item in left if item.counts]
 
 
-def plan_erasure(stores: Stores, person: Person, skipped: Collection[str] = ()) -> ErasurePlan:
+def plan_erasure(stores: Stores, person: DataSubject, skipped: Collection[str] = ()) -> ErasurePlan:
     """Find a person's rows in every store, except in the lake objects `skipped`, and every obstacle. Read-only."""
     for dataset in datasets(stores):
         require_definition(stores, dataset)
@@ -60,12 +60,12 @@ def plan_erasure(stores: Stores, person: Person, skipped: Collection[str] = ()) 
     return ErasurePlan(tuple(places), tuple(o for item in places for o in _obstacles(stores, item)))
 
 
-def _find(stores: Stores, dataset: Dataset, person: Person, skipped: Collection[str]) -> list[PersonRows]:
+def _find(stores: Stores, dataset: Dataset, person: DataSubject, skipped: Collection[str]) -> list[PersonRows]:
     places = (documents if dataset.form is Form.DOCUMENTS else tables).find(stores, dataset, person)
     return [*places, *lake.find(stores, dataset, person, skipped)]
 
 
-def _obstacles(stores: Stores, item: PersonRows) -> list[Obstacle]:
+def _obstacles(stores: Stores, item: PersonRows) -> list[ErasureObstacle]:
     """List the legal holds and object locks that cover these rows, per unit."""
     dataset = stores.policies.dataset(item.dataset)
     if dataset is None:
@@ -77,10 +77,12 @@ def _obstacles(stores: Stores, item: PersonRows) -> list[Obstacle]:
         reason = holds.get(begin) or holds.get(None)
         until = lock or _lock_of(dataset, item, begin)
         if reason:
-            obstacles.append(Obstacle(dataset.name, begin, item.place, count, f"under legal hold: {reason}", None))
+            obstacles.append(
+                ErasureObstacle(dataset.name, begin, item.place, count, f"under legal hold: {reason}", None)
+            )
         if until:
             text = "under object lock until the end of retention"
-            obstacles.append(Obstacle(dataset.name, begin, item.place, count, text, until))
+            obstacles.append(ErasureObstacle(dataset.name, begin, item.place, count, text, until))
     return obstacles
 
 
@@ -91,7 +93,7 @@ def _lock_of(dataset: Dataset, item: PersonRows, begin: datetime | None) -> date
     return due(unit_of(begin, dataset.unit)[1], dataset.policy.retention)
 
 
-def times_after(stores: Stores, plan: ErasurePlan, person: Person, until: datetime) -> tuple[datetime, ...]:
+def times_after(stores: Stores, plan: ErasurePlan, person: DataSubject, until: datetime) -> tuple[datetime, ...]:
     """List the times of the person's rows that are dated after `until`."""
     times: set[datetime] = set()
     for dataset in datasets(stores):
@@ -108,8 +110,8 @@ def times_after(stores: Stores, plan: ErasurePlan, person: Person, until: dateti
 def run(
     stores: Stores,
     plan: ErasurePlan,
-    person: Person,
-    erasure: Erasure,
+    person: DataSubject,
+    erasure: RunningErasure,
     now: datetime,
     actor: str,
     wait_seconds: float,
@@ -145,14 +147,16 @@ def run(
     return plan
 
 
-def _record_found(stores: Stores, erasure: Erasure, plan: ErasurePlan) -> None:
+def _record_found(stores: Stores, erasure: RunningErasure, plan: ErasurePlan) -> None:
     with stores.warm.transaction("note", "erasure") as connection:
         for item in plan.erasable:
             begin = next(iter(item.counts)) if len(item.counts) == 1 else None
             erasures.record_found(connection, erasure, item.place, item.store, item.dataset, begin, item.row_count)
 
 
-def _round(stores: Stores, plan: ErasurePlan, person: Person, erasure: Erasure, now: datetime, actor: str) -> None:
+def _round(
+    stores: Stores, plan: ErasurePlan, person: DataSubject, erasure: RunningErasure, now: datetime, actor: str
+) -> None:
     """Erase from each tier once, hot first. Rows that move meanwhile are found in a colder tier or the next round."""
     wanted = plan.erasable
     unfinished = {
@@ -176,7 +180,7 @@ def _round(stores: Stores, plan: ErasurePlan, person: Person, erasure: Erasure, 
     person_redis.remove_keys(stores.heat, keys_of(person.name), person.is_in)
 
 
-def _conclude(stores: Stores, erasure: Erasure, plan: ErasurePlan) -> None:
+def _conclude(stores: Stores, erasure: RunningErasure, plan: ErasurePlan) -> None:
     """Mark each location as erased if nothing is left, or as kept, with the reason, if it was blocked."""
     left = {item.place for item in plan.found}
     with stores.warm.transaction("conclude", "erasure") as connection:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from tiering.erasure.search import datasets
 from tiering.erasure.stores import ledger as erasures
-from tiering.erasure.stores.ledger import Erasure
+from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.model.text import plural
 from tiering.stores.ledger import validations
@@ -18,7 +18,7 @@ from tiering.stores.opening import Stores
 STORE = "results"
 
 
-def erase(stores: Stores, erasure: Erasure) -> None:
+def erase(stores: Stores, erasure: RunningErasure) -> None:
     """Delete the samples, and record that for the certificate. Call it once the person's rows are gone."""
     earlier = sum(one["details"]["results"] for one in erasures.places(stores.warm, erasure) if one["store"] == STORE)
     with stores.warm.transaction("erase", validations.SAMPLES) as connection:

@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.erasure import documents, lake, tables
-from tiering.erasure.plan import Outstanding, begin_in_key
+from tiering.erasure.plan import OutstandingPlace, begin_in_key
 from tiering.erasure.stores import lake as person_parquet
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
@@ -32,7 +32,7 @@ Subjects = Iterable[tuple[str, datetime | None]]
 
 
 @dataclass
-class Search:
+class SubjectSearch:
     """The result of a search. `repr` omits the names.
 
     Attributes:
@@ -44,7 +44,7 @@ class Search:
     names: set[str] = field(default_factory=set, repr=False)
     skipped: set[str] = field(default_factory=set)
     clean: set[str] = field(default_factory=set)
-    unreadable: list[Outstanding] = field(default_factory=list)
+    unreadable: list[OutstandingPlace] = field(default_factory=list)
 
 
 def datasets(stores: Stores) -> list[Dataset]:
@@ -52,7 +52,7 @@ def datasets(stores: Stores) -> list[Dataset]:
     return [dataset for dataset in stores.policies.datasets if dataset.subject]
 
 
-def search(stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str]) -> Search:
+def search(stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str]) -> SubjectSearch:
     """Search every store. Read-only."""
     result = search_lake(stores, registry, erased_keys)
     for dataset in datasets(stores):
@@ -62,16 +62,18 @@ def search(stores: Stores, registry: ErasureRegistry, erased_keys: Collection[st
         if person_redis.marker(stores.heat) != registry.digest:
             result.names |= _matches(registry, ((name, None) for name in person_redis.subjects(stores.heat)))
     except errors.TransientError as exc:  # an unavailable cache must not keep the stores from being reconciled
-        result.unreadable.append(Outstanding("redis", "Redis", exc.cause, "the next `tiering reconcile` reaches it"))
+        result.unreadable.append(
+            OutstandingPlace("redis", "Redis", exc.cause, "the next `tiering reconcile` reaches it")
+        )
     return result
 
 
-def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str]) -> Search:
+def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str]) -> SubjectSearch:
     """Search the lake objects that have not been checked yet, whether or not the ledger knows them. Read-only.
 
     An object in deep archive is not read: it was checked when it was erased from, and a restore does not archive.
     """
-    result = Search(skipped=erasures.checked_keys(stores.warm, registry.digest))
+    result = SubjectSearch(skipped=erasures.checked_keys(stores.warm, registry.digest))
     last = max(at for request in registry.requests for at in (request.until, *request.later))
 
     def read(dataset: Dataset, key: str) -> None:
@@ -79,7 +81,7 @@ def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collecti
             names = names_in(stores, stores.objects, dataset, key, registry)
         except (errors.InDeepArchive, errors.CorruptCopy, pa.ArrowException) as exc:
             cause = "it is in deep archive" if isinstance(exc, errors.InDeepArchive) else "it is damaged"
-            result.unreadable.append(Outstanding("lake", stores.location(key), cause, "it can be read"))
+            result.unreadable.append(OutstandingPlace("lake", stores.location(key), cause, "it can be read"))
             result.skipped.add(key)
             return
         result.names.update(names or ())

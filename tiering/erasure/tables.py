@@ -15,10 +15,10 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.erasure.plan import Person, PersonRows, Spared, minus
+from tiering.erasure.plan import DataSubject, PersonRows, Spared, minus
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import postgres as person_rows
-from tiering.erasure.stores.ledger import Erasure
+from tiering.erasure.stores.ledger import RunningErasure
 from tiering.erasure.stores.postgres import (
     PersonTable,
     bind,
@@ -46,7 +46,7 @@ from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, identifier, names
 
 
-def find(stores: Stores, dataset: Dataset, person: Person) -> list[PersonRows]:
+def find(stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
     """Find the tables that contain the person's rows, and count them per unit."""
     places, grid = [], read_grid(stores, dataset)
     for store, database in databases(stores):
@@ -71,7 +71,7 @@ def subjects(stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime |
 
 
 def times_after(
-    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: Person, until: datetime
+    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
 ) -> Iterator[datetime]:
     """Yield the times of the person's rows in these places that are dated after `until`."""
     wanted = {(item.store, item.place) for item in places}
@@ -98,8 +98,8 @@ def erase(
     stores: Stores,
     dataset: Dataset,
     places: Sequence[PersonRows],
-    person: Person,
-    erasure: Erasure,
+    person: DataSubject,
+    erasure: RunningErasure,
     spared: Spared,
     actor: str,
 ) -> None:
@@ -124,7 +124,7 @@ def erase(
                 _remove(stores, database, dataset, table, mine[table.name], person, erasure, spared)
 
 
-def refresh_statistics(stores: Stores, person: Person, places: Sequence[str]) -> None:
+def refresh_statistics(stores: Stores, person: DataSubject, places: Sequence[str]) -> None:
     """Vacuum the tables that lost rows, and refresh the planner statistics that contain the person's name.
 
     This runs last and relies only on the ledger and the statistics, so it also covers the work of a killed run.
@@ -158,8 +158,8 @@ def _remove(
     dataset: Dataset,
     table: PersonTable,
     place: PersonRows,
-    person: Person,
-    erasure: Erasure,
+    person: DataSubject,
+    erasure: RunningErasure,
     spared: Spared,
 ) -> None:
     """Delete the rows. The ledger's transaction encloses the table's, so it commits last and can be repeated."""
@@ -184,7 +184,7 @@ def _remove(
 
 
 def _drop(
-    stores: Stores, database: Postgres, dataset: Dataset, table: PersonTable, place: PersonRows, erasure: Erasure
+    stores: Stores, database: Postgres, dataset: Dataset, table: PersonTable, place: PersonRows, erasure: RunningErasure
 ) -> None:
     """Drop an unfinished copy, which its move recreates, or a superseded compressed one, which only an undo needs."""
     with (
@@ -204,7 +204,7 @@ def _mark_reclaimed(ledger: Connection, table: str) -> None:
 
 
 def _rebuild(
-    stores: Stores, dataset: Dataset, record: UnitRecord, person: Person, erasure: Erasure, actor: str
+    stores: Stores, dataset: Dataset, record: UnitRecord, person: DataSubject, erasure: RunningErasure, actor: str
 ) -> None:
     """Rebuild a warm unit without the person, verify it, swap it in and drop the old table, in one transaction."""
     warm, unit = stores.warm_tables, record.unit
@@ -246,7 +246,7 @@ def _swap(
     record: UnitRecord,
     stage: str,
     rows: int,
-    erasure: Erasure,
+    erasure: RunningErasure,
 ) -> None:
     warm, unit = stores.warm_tables, record.unit
     columns = plan_columns(tables.described_columns(connection, stage))

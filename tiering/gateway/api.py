@@ -15,11 +15,11 @@ from tiering import errors
 from tiering.gateway.keeper import open_keeper
 from tiering.gateway.plan.stubs import obstacle
 from tiering.gateway.proposals import propose
-from tiering.gateway.stores.server import NAME, Server
-from tiering.gateway.stores.state import NEVER, RECALL, RECALLED, SALVAGE, TRIM, TRIMMED, State, among
-from tiering.gateway.traffic import Traffic
+from tiering.gateway.stores.server import NAME, UpstreamServer
+from tiering.gateway.stores.state import NEVER, RECALL, RECALLED, SALVAGE, TRIM, TRIMMED, GatewayState, among
+from tiering.gateway.traffic import RunningCommands
 from tiering.originals.store import Originals, writing
-from tiering.policy.gateway import Window, parse_gateway
+from tiering.policy.gateway import HotWindow, parse_gateway
 from tiering.policy.reader import suggest
 from tiering.policy.spans import subtract
 from tiering.settings import Settings, read_policies
@@ -32,7 +32,7 @@ Progress = Callable[[int, str], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Trimmed:
+class TrimResult:
     """The result of trimming a collection.
 
     Attributes:
@@ -47,7 +47,7 @@ class Trimmed:
 
 
 @dataclass(frozen=True, slots=True)
-class Recalled:
+class RecallResult:
     """The result of bringing a collection back."""
 
     collection: str
@@ -55,7 +55,7 @@ class Recalled:
     given_up: int
 
 
-def windows_of(settings: Settings) -> dict[str, Window]:
+def windows_of(settings: Settings) -> dict[str, HotWindow]:
     """Read the policy's section `hot_windows`, by namespace."""
     return {one.namespace: one for one in parse_gateway(read_policies(settings.policies), str(settings.policies))}
 
@@ -64,14 +64,14 @@ def scheduled(settings: Settings) -> list[str]:
     """List the collections that the flow trims: an operator has trimmed them, and has not brought them back since."""
     if settings.platform_url is None:
         return []
-    with closing(Server(settings.platform_url, APPLICATION)) as server:
-        started = State(server).record().get("scheduled", ())
+    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
+        started = GatewayState(server).record().get("scheduled", ())
     return [namespace for namespace in windows_of(settings) if namespace in started]
 
 
 def trim(
     stores: Stores, settings: Settings, names: Sequence[str], now: datetime, progress: Progress, *, starts: bool = True
-) -> list[Trimmed]:
+) -> list[TrimResult]:
     """Trim these collections, or all in the policy. With `starts`, schedule them; without, skip unscheduled ones.
 
     Raises:
@@ -84,12 +84,12 @@ def trim(
         hint = "See docs/guides/gateway.md."
         raise errors.BadArgument("trim with", str(settings.policies), "it has no section `hot_windows`", hint)
     names = _chosen("trim", names, list(windows))
-    with closing(Server(settings.platform_url, APPLICATION)) as server:
+    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
         _require_gateway(server)
         if starts:
             originals.install()
         with writing(stores):
-            state = State(server)
+            state = GatewayState(server)
             _await_trims(server)  # those of a run that was killed
             started = {*state.record().get("scheduled", ()), *(names if starts else ())}
             state.put_record(scheduled=sorted(started))
@@ -98,7 +98,7 @@ def trim(
 
 def recall_all(
     stores: Stores, settings: Settings, names: Sequence[str], progress: Progress, *, may_lose: bool = False
-) -> list[Recalled]:
+) -> list[RecallResult]:
     """Bring back every trimmed document of these collections, or of all, and stop trimming them. No gateway is needed.
 
     With `may_lose`, give up documents whose original is in no tier, or which a unique index refuses.
@@ -107,8 +107,8 @@ def recall_all(
         PermanentError: a recall failed. What is back stays back, so the call can be repeated.
     """
     originals = Originals(stores)
-    with closing(Server(settings.platform_url, APPLICATION)) as server, writing(stores):
-        state, results = State(server), []
+    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server, writing(stores):
+        state, results = GatewayState(server), []
         _drain(server, originals, settings, lambda: None)
         record = state.record()
         names = _chosen("recall", names, sorted({*windows_of(settings), *state.namespaces()}))
@@ -129,16 +129,18 @@ def recall_all(
                 raise errors.PermanentError("bring back", name, stub.get("problem", "the request was lost"))
             state.forget({"ns": name})
             given_up = state.record().get("given_up", 0) - given_up
-            results.append(Recalled(name, total - given_up, given_up))
+            results.append(RecallResult(name, total - given_up, given_up))
         return results
 
 
-def _trim(server: Server, originals: Originals, window: Window, now: datetime, progress: Progress) -> Trimmed:
-    namespace, state = window.namespace, State(server)
+def _trim(
+    server: UpstreamServer, originals: Originals, window: HotWindow, now: datetime, progress: Progress
+) -> TrimResult:
+    namespace, state = window.namespace, GatewayState(server)
     if (options := server.options([namespace]).get(namespace)) is None:
-        return Trimmed(namespace)
+        return TrimResult(namespace)
     if problem := obstacle(options, []) or obstacle({}, server.indexes(namespace)):
-        return Trimmed(namespace, problem=problem)
+        return TrimResult(namespace, problem=problem)
     state.forget({"ns": namespace, "state": RECALLED, "used_at": {"$gt": NEVER, "$lte": subtract(now, window.unused)}})
     proposed = trimmed = 0
     for stubs in filter(None, propose(server, originals, window, now)):
@@ -147,26 +149,26 @@ def _trim(server: Server, originals: Originals, window: Window, now: datetime, p
         proposed += sum(stub["count"] for stub in stubs)
         trimmed += (done := state.documents(among(stubs)))
         progress(done, namespace)
-    return Trimmed(namespace, trimmed, proposed - trimmed)
+    return TrimResult(namespace, trimmed, proposed - trimmed)
 
 
-def _await_trims(server: Server) -> None:
-    while State(server).has({"todo": TRIM}):
+def _await_trims(server: UpstreamServer) -> None:
+    while GatewayState(server).has({"todo": TRIM}):
         _require_gateway(server)
         time.sleep(WAIT_SECONDS)
 
 
-def _require_gateway(server: Server) -> None:
+def _require_gateway(server: UpstreamServer) -> None:
     if not server.gateways():
         hint = "Start `tiering gateway`, and connect the application to it; see docs/guides/gateway.md."
         raise errors.StoreUnavailable("trim", NAME, "no gateway is running", hint)
 
 
-def _drain(server: Server, originals: Originals, settings: Settings, advance: Callable[[], None]) -> None:
+def _drain(server: UpstreamServer, originals: Originals, settings: Settings, advance: Callable[[], None]) -> None:
     """Wait until all requests are carried out. If no gateway is running, do that here."""
-    while State(server).has({"todo": {"$exists": True}}):
+    while GatewayState(server).has({"todo": {"$exists": True}}):
         if not server.gateways():
-            with suppress(errors.LeaseHeld), open_keeper(settings.platform_url, originals, Traffic()) as keeper:
+            with suppress(errors.LeaseHeld), open_keeper(settings.platform_url, originals, RunningCommands()) as keeper:
                 while keeper.serve_requests():
                     advance()
         time.sleep(3 * WAIT_SECONDS)

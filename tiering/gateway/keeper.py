@@ -1,4 +1,4 @@
-"""Trim and recall. One `Keeper` per server does both, under one lock; every step can be killed and repeated."""
+"""Trim and recall. One `StubKeeper` per server does both, under one lock; every step can be killed and repeated."""
 
 from __future__ import annotations
 
@@ -13,14 +13,25 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.gateway.plan.commands import STATE_DATABASE, Catalog
+from tiering.gateway.plan.commands import STATE_DATABASE, StubCatalog
 from tiering.gateway.plan.filters import Reach, stub_query
-from tiering.gateway.plan.stubs import Summary, obstacle
-from tiering.gateway.stores.server import KEEPER, NAME, Server
-from tiering.gateway.stores.state import NEVER, PROPOSED, RECALLED, SALVAGE, TRIM, TRIMMED, TRIMMING, State, Stub, among
-from tiering.gateway.traffic import Traffic
+from tiering.gateway.plan.stubs import StubSummary, obstacle
+from tiering.gateway.stores.server import KEEPER, NAME, UpstreamServer
+from tiering.gateway.stores.state import (
+    NEVER,
+    PROPOSED,
+    RECALLED,
+    SALVAGE,
+    TRIM,
+    TRIMMED,
+    TRIMMING,
+    GatewayState,
+    Stub,
+    among,
+)
+from tiering.gateway.traffic import RunningCommands
 from tiering.model.text import plural
-from tiering.originals.plan import Ref, in_parts, pack_refs, unpack_refs
+from tiering.originals.plan import VersionReference, in_parts, pack_refs, unpack_refs
 from tiering.originals.store import Originals
 
 STUBS_AT_ONCE = 500
@@ -36,7 +47,7 @@ def digest_of(documents: Iterable[bytes]) -> bytes:
 
 
 @contextmanager
-def open_keeper(url: SecretStr | None, originals: Originals, traffic: Traffic) -> Iterator[Keeper]:
+def open_keeper(url: SecretStr | None, originals: Originals, traffic: RunningCommands) -> Iterator[StubKeeper]:
     """Become a server's only keeper, and finish what an earlier one left.
 
     The server lists a killed keeper's connections until it has run their last command. So once none is listed, no
@@ -45,27 +56,27 @@ def open_keeper(url: SecretStr | None, originals: Originals, traffic: Traffic) -
     Raises:
         LeaseHeld: another keeper is connected.
     """
-    with closing(Server(url, KEEPER + secrets.token_hex(4))) as server:
+    with closing(UpstreamServer(url, KEEPER + secrets.token_hex(4))) as server:
         if others := server.gateways():
             raise errors.LeaseHeld("serve", NAME, f"another gateway is connected from {others[0]}")
-        with closing(Keeper(server, originals, traffic)) as keeper:
+        with closing(StubKeeper(server, originals, traffic)) as keeper:
             yield keeper
 
 
-class Keeper:
+class StubKeeper:
     """Thread-safe. After it has lost the server it refuses all work, and must be opened again.
 
     Attributes:
         recalls: namespace → a number that changes once recalled documents are back. Replaced, never changed.
     """
 
-    def __init__(self, server: Server, originals: Originals, traffic: Traffic) -> None:
-        self.server, self.state, self.traffic, self._originals = server, State(server), traffic, originals
+    def __init__(self, server: UpstreamServer, originals: Originals, traffic: RunningCommands) -> None:
+        self.server, self.state, self.traffic, self._originals = server, GatewayState(server), traffic, originals
         self.address = server.address()
         self.recalls: Mapping[str, int] = {}
         self._moving, self._publishing = threading.Lock(), threading.Lock()
         self._is_lost = False
-        self._catalog: Catalog | None = None
+        self._catalog: StubCatalog | None = None
         self.state.install()
         self.state.forget({"todo": TRIM, "state": PROPOSED})
         for stub in self.state.find({"todo": TRIM, "state": TRIMMING}, "ns", "ids", "refs"):
@@ -89,14 +100,14 @@ class Keeper:
                 self._is_lost = True
                 raise _lost()
 
-    def catalog(self) -> Catalog:
+    def catalog(self) -> StubCatalog:
         """Return what the analysis of a command needs."""
         if known := self._catalog:
             return known
         with self._publishing:
             if self._catalog is None:
                 indexes = {namespace: self.server.indexes(namespace) for namespace in self._summaries}
-                self._catalog = Catalog(self._summaries, indexes, self.server.options(self._summaries))
+                self._catalog = StubCatalog(self._summaries, indexes, self.server.options(self._summaries))
             return self._catalog
 
     def forget_catalog(self) -> None:
@@ -117,7 +128,7 @@ class Keeper:
         with self._moving, suppress(errors.TieringError):
             if not self._is_lost:
                 now = datetime.now(UTC)
-                self._originals.find("", [Ref("", now, "", "", 0)], now)
+                self._originals.find("", [VersionReference("", now, "", "", 0)], now)
 
     def recall(self, namespace: str, reach: Reach) -> None:
         """Put back all trimmed documents within a reach, and record the use of those that are back already."""
@@ -181,7 +192,9 @@ class Keeper:
                 self.state.change(among(stubs), state=RECALLED, used_at=now, refs=None, todo=None)
             self.traffic.counts["recalled_documents"] += len(documents) - len(refused)
 
-    def _fetch(self, namespace: str, refs: Sequence[Ref], now: datetime, may_lose: bool) -> Iterator[bytes]:
+    def _fetch(
+        self, namespace: str, refs: Sequence[VersionReference], now: datetime, may_lose: bool
+    ) -> Iterator[bytes]:
         try:
             yield from (original.document for original in self._originals.fetch(namespace, refs, now))
         except errors.VerificationError as exc:
@@ -235,7 +248,7 @@ class Keeper:
             self.state.change(among([stub]), state=PROPOSED)
             self.state.forget(among([stub]))
 
-    def _publish(self, summaries: Mapping[str, Summary]) -> None:
+    def _publish(self, summaries: Mapping[str, StubSummary]) -> None:
         with self._publishing:
             self._summaries, self._catalog, self._version = summaries, None, secrets.token_hex(8)
             self.state.put_record(version=self._version)
@@ -251,10 +264,10 @@ class Keeper:
             raise
 
 
-def _merged(known: Mapping[str, Summary], stubs: Iterable[Mapping[str, Any]]) -> dict[str, Summary]:
+def _merged(known: Mapping[str, StubSummary], stubs: Iterable[Mapping[str, Any]]) -> dict[str, StubSummary]:
     summaries = dict(known)
     for stub in stubs:
-        summary = Summary(**stub["summary"])
+        summary = StubSummary(**stub["summary"])
         summaries[stub["ns"]] = summaries.get(stub["ns"], summary) | summary
     return summaries
 

@@ -9,9 +9,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from tiering import errors
-from tiering.gateway.keeper import Keeper
+from tiering.gateway.keeper import StubKeeper
 from tiering.gateway.plan.wire import Malformed
-from tiering.gateway.session import Peer, Session, Transactions
+from tiering.gateway.session import ClientSession, MessageSocket, OpenTransactions
 from tiering.service import Reporter
 
 CONNECTIONS_MAX = 2000
@@ -37,17 +37,19 @@ def load_certificate(file: Path) -> ssl.SSLContext:
     return context
 
 
-class Listener:
+class GatewayListener:
     """Serves clients until it is closed. Raises SettingsError if the address is in use."""
 
-    def __init__(self, address: tuple[str, int], tls: ssl.SSLContext | None, keeper: Keeper, report: Reporter) -> None:
+    def __init__(
+        self, address: tuple[str, int], tls: ssl.SSLContext | None, keeper: StubKeeper, report: Reporter
+    ) -> None:
         family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         try:
             self._socket = socket.create_server(address, family=family, backlog=1024)
         except OSError as exc:
             hint = "Choose another with --listen or TIERING_GATEWAY_LISTEN."
             raise errors.SettingsError("listen", f"{address[0]}:{address[1]}", str(exc), hint) from exc
-        self._tls, self._keeper, self._report, self._transactions = tls, keeper, report, Transactions()
+        self._tls, self._keeper, self._report, self._transactions = tls, keeper, report, OpenTransactions()
         self._closed, self._slots = threading.Event(), threading.Semaphore(CONNECTIONS_MAX)
         self._open: dict[threading.Thread, tuple[socket.socket, ...]] = {}
         self._accepting = threading.Thread(target=self._accept, name="gateway", daemon=True)
@@ -87,7 +89,9 @@ class Listener:
                 self._open[thread] = client, server
                 keeper.check()  # a server that was restored from its files has cut all earlier connections
                 if not self._closed.is_set():
-                    Session(Peer(client), Peer(server), keeper, self._transactions, self._report).run()
+                    ClientSession(
+                        MessageSocket(client), MessageSocket(server), keeper, self._transactions, self._report
+                    ).run()
         except ConnectionError:
             pass  # the ordinary end
         except (OSError, Malformed, errors.TieringError) as exc:

@@ -12,18 +12,18 @@ from typing import Any
 from tiering.gateway.keeper import digest_of
 from tiering.gateway.plan import stubs
 from tiering.gateway.stores import codec
-from tiering.gateway.stores.server import Server
-from tiering.gateway.stores.state import PROPOSED, TRIM, State, Stub
-from tiering.originals.plan import Layout, Original, in_parts, pack_refs
+from tiering.gateway.stores.server import UpstreamServer
+from tiering.gateway.stores.state import PROPOSED, TRIM, GatewayState, Stub
+from tiering.originals.plan import CollectionLayout, Original, in_parts, pack_refs
 from tiering.originals.store import Originals
-from tiering.policy.gateway import Window
+from tiering.policy.gateway import HotWindow
 
 STUB_DOCUMENTS, STUB_BYTES = 500, 1 << 20
 
 
-def propose(server: Server, originals: Originals, window: Window, now: datetime) -> Iterator[list[Stub]]:
+def propose(server: UpstreamServer, originals: Originals, window: HotWindow, now: datetime) -> Iterator[list[Stub]]:
     """Yield stubs in batches. Every document in them has just been read back from the originals, byte for byte."""
-    namespace, layout = window.namespace, Layout(window.series[:1], window.time, window.subject)
+    namespace, layout = window.namespace, CollectionLayout(window.series[:1], window.time, window.subject)
     fields = stubs.token_fields([*window.series, *window.lookups], server.indexes(namespace), window.time)
     for part in in_parts(_groups(server, window, now), lambda group: sum(map(len, group))):
         documents = [document for group in part for document in group]
@@ -32,9 +32,9 @@ def propose(server: Server, originals: Originals, window: Window, now: datetime)
         yield [stub for stub in made if stub]
 
 
-def _groups(server: Server, window: Window, now: datetime) -> Iterator[list[bytes]]:
+def _groups(server: UpstreamServer, window: HotWindow, now: datetime) -> Iterator[list[bytes]]:
     """Yield the documents of each future stub. Those that a stub lists already were recalled, and are still in use."""
-    state = State(server)
+    state = GatewayState(server)
     for _, series in groupby(server.older(window, stubs.cutoff(now, window.length)), itemgetter("series")):
         for ids in _runs(islice(series, window.keep, None)):
             listing = state.find({"ns": window.namespace, "ids": {"$in": ids}}, "ids")
@@ -55,7 +55,7 @@ def _runs(series: Iterator[stubs.Document]) -> Iterator[list[Any]]:
         yield ids
 
 
-def stub_of(window: Window, fields: Sequence[str], originals: Sequence[Original]) -> Stub | None:
+def stub_of(window: HotWindow, fields: Sequence[str], originals: Sequence[Original]) -> Stub | None:
     """Describe documents, given in the order of `_id`, leaving out those that a stub cannot stand for."""
     chosen, ids, times, values = list[Original](), list[Any](), list[Any](), set[tuple[str, Any]]()
     for one in originals:

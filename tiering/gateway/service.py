@@ -11,9 +11,9 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.context import load_policies
-from tiering.gateway.keeper import Keeper, open_keeper
-from tiering.gateway.listener import Listener, load_certificate, parse_address
-from tiering.gateway.traffic import Traffic
+from tiering.gateway.keeper import StubKeeper, open_keeper
+from tiering.gateway.listener import GatewayListener, load_certificate, parse_address
+from tiering.gateway.traffic import RunningCommands
 from tiering.originals.store import Originals
 from tiering.service import Reporter, Service
 from tiering.settings import Settings, load_settings
@@ -34,7 +34,7 @@ class Gateway(Service):
         self._listen = listen or self._settings.gateway_listen or LISTEN
         self._address = parse_address(self._listen)
         self._tls = load_certificate(file) if (file := self._settings.gateway_tls_file) else None
-        self._traffic = Traffic()
+        self._traffic = RunningCommands()
 
     @override
     def run(self, stop: threading.Event) -> None:
@@ -44,7 +44,7 @@ class Gateway(Service):
                 try:
                     with (
                         open_keeper(self._settings.platform_url, originals, self._traffic) as keeper,
-                        closing(Listener(self._address, self._tls, keeper, self._report)),
+                        closing(GatewayListener(self._address, self._tls, keeper, self._report)),
                     ):
                         problem = ""
                         self._report(f"listening on {self._listen} for {keeper.address[0]}:{keeper.address[1]}")
@@ -55,7 +55,7 @@ class Gateway(Service):
                     problem = exc.cause
                     stop.wait(RETRY_SECONDS * random.uniform(0.5, 1.5))  # two that start together see each other
 
-    def _keep(self, keeper: Keeper, stop: threading.Event) -> None:
+    def _keep(self, keeper: StubKeeper, stop: threading.Event) -> None:
         report_at, is_warm = 0.0, False
         while not stop.is_set():
             keeper.check()

@@ -9,11 +9,11 @@ from datetime import UTC, datetime
 from typing import Any
 
 from tiering import errors
-from tiering.gateway.keeper import Keeper
+from tiering.gateway.keeper import StubKeeper
 from tiering.gateway.plan import wire
 from tiering.gateway.plan.commands import CHANGES_CATALOG, HELLO, READS_NO_DOCUMENTS, reach_of
 from tiering.gateway.plan.filters import Reach, both
-from tiering.gateway.plan.pages import Page, page_of
+from tiering.gateway.plan.pages import LimitedFind, page_of
 from tiering.gateway.plan.stubs import Document
 from tiering.gateway.stores import codec
 from tiering.service import Reporter
@@ -33,7 +33,7 @@ _TRANSACTIONS_MAX = 10_000
 _RECEIVE_BYTES = 100_000
 
 
-class Peer:
+class MessageSocket:
     """A socket that carries whole messages. Every method raises OSError if the connection breaks."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -62,8 +62,8 @@ class Peer:
             self._buffer += data
 
 
-class Transactions:
-    """`Keeper.recalls` as it was when each transaction began: its snapshot lacks what was recalled later."""
+class OpenTransactions:
+    """`StubKeeper.recalls` as it was when each transaction began: its snapshot lacks what was recalled later."""
 
     def __init__(self) -> None:
         self._began: dict[str, Mapping[str, int]] = {}
@@ -85,11 +85,16 @@ class Transactions:
                 raise errors.CommitConflict("read", namespace, cause, "Run the transaction again.")
 
 
-class Session:
+class ClientSession:
     """Relays one command at a time, and recalls what it needs first."""
 
     def __init__(
-        self, client: Peer, server: Peer, keeper: Keeper, transactions: Transactions, report: Reporter
+        self,
+        client: MessageSocket,
+        server: MessageSocket,
+        keeper: StubKeeper,
+        transactions: OpenTransactions,
+        report: Reporter,
     ) -> None:
         self._client, self._server, self._keeper, self._transactions = client, server, keeper, transactions
         self._report, self._traffic = report, keeper.traffic
@@ -138,7 +143,7 @@ class Session:
         if reply:
             self._client.send(reply)
 
-    def _greet(self, message: wire.Message, command: Document) -> None:
+    def _greet(self, message: wire.WireMessage, command: Document) -> None:
         """Relay `hello`, so that neither compression is negotiated nor another address is learned."""
         match command:
             case {"client": {"application": {"name": name}}}:
@@ -153,7 +158,7 @@ class Session:
             if not wire.has_more_to_come(reply):
                 return
 
-    def _prepare(self, name: str, message: wire.Message, command: Document) -> bytes | None:
+    def _prepare(self, name: str, message: wire.WireMessage, command: Document) -> bytes | None:
         """Recall what a command needs. Return the server's reply if that took running it."""
         if self._knows_stubs or (name in READS_NO_DOCUMENTS and "startTransaction" not in command):
             return None
@@ -173,7 +178,7 @@ class Session:
             self._transactions.admit(command, reach, self._keeper.recalls)
         return None
 
-    def _try_page(self, request: bytes, page: Page, analyse: Callable[[], Mapping[str, Reach]]) -> bytes | None:
+    def _try_page(self, request: bytes, page: LimitedFind, analyse: Callable[[], Mapping[str, Reach]]) -> bytes | None:
         """Run a find, and recall the nearest stubs until no trimmed document could change its result."""
         keeper, reach = self._keeper, None
         for limit in _STUBS_PER_TRY:
@@ -213,7 +218,7 @@ class Session:
                 raise errors.StoreUnavailable("check the client's access to", database, answer.get("errmsg", ""))
         return database in self._may_use
 
-    def _refuse(self, message: wire.Message, command: Document, error: errors.TieringError) -> bytes:
+    def _refuse(self, message: wire.WireMessage, command: Document, error: errors.TieringError) -> bytes:
         """Build the reply to a command that is not forwarded. As on the server, an error ends a transaction."""
         is_retried = "autocommit" in command and isinstance(error, errors.CommitConflict)
         if "autocommit" in command:

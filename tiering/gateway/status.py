@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from tiering.gateway.stores.server import Server
-from tiering.gateway.stores.state import NEVER, State
+from tiering.gateway.stores.server import UpstreamServer
+from tiering.gateway.stores.state import NEVER, GatewayState
 from tiering.model.watched import Sample, Series
 
 
 @dataclass(frozen=True, slots=True)
-class Counted:
+class CollectionCounts:
     """The documents of a collection. `recalled` are among those `in_mongodb`."""
 
     collection: str
@@ -22,14 +22,14 @@ class Counted:
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class GatewayStatus:
     """What `tiering gateway status` shows. The gateway's own figures are a few seconds old."""
 
     running: bool
     connections: int
     direct_clients: list[str]
     counts: Mapping[str, int]
-    collections: list[Counted]
+    collections: list[CollectionCounts]
 
     @property
     def unreachable(self) -> int:
@@ -37,22 +37,22 @@ class Status:
         return 0 if self.running else sum(one.trimmed for one in self.collections)
 
 
-def read_status(server: Server) -> Status:
+def read_status(server: UpstreamServer) -> GatewayStatus:
     """Read the status. Changes nothing."""
-    state = State(server)
+    state = GatewayState(server)
     record, collections = state.record(), []
     scheduled = record.get("scheduled", ())
     for name in sorted({*scheduled, *state.namespaces()}):
         trimmed, recalled = (state.documents({"ns": name, "used_at": {test: NEVER}}) for test in ("$eq", "$gt"))
-        collections.append(Counted(name, server.count(name), trimmed, recalled, name in scheduled))
+        collections.append(CollectionCounts(name, server.count(name), trimmed, recalled, name in scheduled))
     is_running = bool(record and server.gateways())
     live = record if is_running else {}
-    return Status(
+    return GatewayStatus(
         is_running, live.get("connections", 0), live.get("direct_clients", []), live.get("counts", {}), collections
     )
 
 
-def collect_gateway(server: Server) -> Sample:
+def collect_gateway(server: UpstreamServer) -> Sample:
     """Return the monitor's metrics; none if the gateway is not in use."""
     status = read_status(server)
     if not (status.running or status.collections):

@@ -6,17 +6,17 @@ import time
 from collections import Counter, deque
 from collections.abc import Sequence
 
-from tiering.gateway.plan.commands import Catalog, reach_of
+from tiering.gateway.plan.commands import StubCatalog, reach_of
 from tiering.gateway.plan.filters import EVERYTHING, Reach, either
 from tiering.gateway.plan.stubs import Document
-from tiering.gateway.stores.server import OWN_SCAN, Server
+from tiering.gateway.stores.server import OWN_SCAN, UpstreamServer
 
 RECENT_SECONDS = 300
 _LISTINGS_MAX = 5
 _SERVERS = ("NetworkInterface", "MongoDB Internal Client")
 
 
-class Traffic:
+class RunningCommands:
     """The sessions' running commands. Each change is one operation on a dict or list, and needs no lock.
 
     A session registers a command before it looks for stubs, and a trim claims its stubs before it calls `in_use`. So
@@ -55,7 +55,7 @@ class Traffic:
         since = time.monotonic() - RECENT_SECONDS
         return sum(at > since for at in self._failed_at.copy())
 
-    def in_use(self, server: Server, catalog: Catalog, namespace: str) -> Reach:
+    def in_use(self, server: UpstreamServer, catalog: StubCatalog, namespace: str) -> Reach:
         """Return what running commands, open cursors and transactions can reach in a collection.
 
         The server is asked for the cursors, because they outlive their connection and the gateway.

@@ -13,7 +13,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.access.invalidation import affected_keys, row_key
-from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.client import CacheClient
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.model import Dataset
 from tiering.stores.opening import Stores
@@ -28,7 +28,7 @@ ROWS_MAX = 20_000
 KEYS_AT_ONCE = 2000
 
 
-class Changed:
+class ChangedKeys:
     """The cache keys of the rows that are being written. `keys` is None if the whole cache must be invalidated."""
 
     def __init__(self, dataset: Dataset, rows_max: int) -> None:
@@ -51,9 +51,9 @@ class Changed:
 
 
 @contextmanager
-def invalidating(stores: Stores, dataset: Dataset) -> Iterator[Changed]:
+def invalidating(stores: Stores, dataset: Dataset) -> Iterator[ChangedKeys]:
     """Invalidate the rows that the block has noted, also if it fails: its commit may have succeeded."""
-    changed = Changed(dataset, ROWS_MAX if stores.heat.url else 0)  # applications may have a Redis all the same
+    changed = ChangedKeys(dataset, ROWS_MAX if stores.heat.url else 0)  # applications may have a Redis all the same
     try:
         yield changed
     finally:
@@ -73,7 +73,7 @@ def _forget(stores: Stores, keys: Sequence[str]) -> bool:
     """Delete keys from Redis, and return whether that succeeded."""
 
     async def forget() -> None:
-        cache = Cache(stores.heat.url)
+        cache = CacheClient(stores.heat.url)
         try:
             for first in range(0, len(keys), KEYS_AT_ONCE):
                 await cache.forget_many(keys[first : first + KEYS_AT_ONCE])

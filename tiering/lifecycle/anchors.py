@@ -16,7 +16,7 @@ from typing import Any
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.plan.audit import ANCHOR_PREFIX, Acceptance, Anchor, anchor_in
+from tiering.lifecycle.plan.audit import ANCHOR_PREFIX, AnchorAcceptance, ChainAnchor, anchor_in
 from tiering.lifecycle.plan.marks import Mark
 from tiering.lifecycle.stores import mark_ledger as ledger
 from tiering.stores.ledger.units import audit
@@ -31,7 +31,7 @@ SETTLE = "settle"
 _BYTES_MAX = 1 << 16
 
 
-def write(objects: S3Objects, anchor: Anchor, mark: Mark, now: datetime, locked_until: datetime | None) -> None:
+def write(objects: S3Objects, anchor: ChainAnchor, mark: Mark, now: datetime, locked_until: datetime | None) -> None:
     """Store an anchor; AlreadyExists if the bucket has it."""
     document = {"position": anchor.position, "sha256": anchor.digest, "noted_at": now.isoformat()}
     data = json.dumps(document | {"mark": mark.number, "token": mark.token}).encode()
@@ -39,20 +39,20 @@ def write(objects: S3Objects, anchor: Anchor, mark: Mark, now: datetime, locked_
     objects.put_new(anchor.key, io.BytesIO(data), len(data), digest, locked_until=locked_until)
 
 
-def listed(objects: S3Objects) -> dict[Anchor, datetime]:
+def listed(objects: S3Objects) -> dict[ChainAnchor, datetime]:
     """List the anchors, and when each was stored. Includes those behind a delete marker, which object lock allows."""
     versions = (version for version in objects.versions(ANCHOR_PREFIX) if not version.is_delete_marker)
     return {anchor: version.modified_at for version in versions if (anchor := anchor_in(version.key))}
 
 
-def unmatched(database: Postgres, anchors: Sequence[Anchor]) -> dict[Anchor, datetime | None]:
+def unmatched(database: Postgres, anchors: Sequence[ChainAnchor]) -> dict[ChainAnchor, datetime | None]:
     """Return the anchors that are not in the chain, and when the link in their place was written, if there is one."""
     links = ledger.chain_links(database, [anchor.position for anchor in anchors])
     in_place = {anchor: links.get(anchor.position, ("", None)) for anchor in anchors}
     return {anchor: at for anchor, (digest, at) in in_place.items() if digest != anchor.digest}
 
 
-def abandoned(stores: Stores, *, went_back: bool) -> list[Anchor]:
+def abandoned(stores: Stores, *, went_back: bool) -> list[ChainAnchor]:
     """List the anchors that a restore of the ledger explains and that no reconciliation has accepted yet.
 
     An anchor from before marks existed names none. It is explained if the ledger `went_back` by other evidence, and the
@@ -71,7 +71,7 @@ def abandoned(stores: Stores, *, went_back: bool) -> list[Anchor]:
     return found
 
 
-def _mark_of(objects: S3Objects, anchor: Anchor) -> Mark | None:
+def _mark_of(objects: S3Objects, anchor: ChainAnchor) -> Mark | None:
     try:
         stored = parse_json(fetch_bytes(objects, anchor.key, _BYTES_MAX), "read", anchor.key)
         return Mark(int(stored["mark"]), str(stored["token"]))
@@ -79,13 +79,13 @@ def _mark_of(objects: S3Objects, anchor: Anchor) -> Mark | None:
         return None
 
 
-def accept(connection: Connection, actor: str, divergences: Sequence[str], anchors: Sequence[Anchor]) -> None:
+def accept(connection: Connection, actor: str, divergences: Sequence[str], anchors: Sequence[ChainAnchor]) -> None:
     """Append the audit row that ends a reconciliation and names the anchors of the abandoned history."""
     details = {"divergences": list(divergences), "abandoned_anchors": [anchor.key for anchor in anchors]}
     audit(connection, actor, SETTLE, "", None, details)
 
 
-def acceptances(database: Postgres) -> list[Acceptance]:
+def acceptances(database: Postgres) -> list[AnchorAcceptance]:
     """Read the audit rows that accepted abandoned anchors."""
     with database.transaction("read", "the audit trail's reconciliations", read_only=True) as connection:
         rows = fetch(
@@ -94,8 +94,10 @@ def acceptances(database: Postgres) -> list[Acceptance]:
                WHERE action = %s AND jsonb_typeof(details->'abandoned_anchors') = 'array' ORDER BY audit_id""",
             (SETTLE,),
         )
-    return [Acceptance(row, actor, at, anchors) for row, actor, at, keys in rows if (anchors := _anchors_in(keys))]
+    return [
+        AnchorAcceptance(row, actor, at, anchors) for row, actor, at, keys in rows if (anchors := _anchors_in(keys))
+    ]
 
 
-def _anchors_in(keys: Sequence[Any]) -> tuple[Anchor, ...]:
+def _anchors_in(keys: Sequence[Any]) -> tuple[ChainAnchor, ...]:
     return tuple(sorted(anchor for key in keys if (anchor := anchor_in(str(key)))))

@@ -16,15 +16,15 @@ from tiering import errors
 from tiering.lifecycle import marks, unusual_expiry
 from tiering.lifecycle.cancel import cancel_if_abandoned, emptied_moves
 from tiering.lifecycle.plan.moves import plan_moves
-from tiering.lifecycle.plan.steps import Step, group_moves
-from tiering.lifecycle.plan.verdicts import Range, Verdict, verdict_of
+from tiering.lifecycle.plan.steps import MoveStep, group_moves
+from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, verdict_of
 from tiering.lifecycle.rows.give_back import resume_return
-from tiering.lifecycle.steps import Outcome, StepResult, retire_source, run_group
+from tiering.lifecycle.steps import GroupOutcome, StepResult, retire_source, run_group
 from tiering.lifecycle.survey import dataset_named as dataset_named
 from tiering.lifecycle.survey import pins_of
 from tiering.lifecycle.survey import plan_dataset as plan_dataset
 from tiering.lifecycle.survey import survey as survey
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, Form, Move, Plan, Receipt, State, Transition, Unit
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.opening import Stores
@@ -39,7 +39,7 @@ def begin_moves(stores: Stores, plan: Plan) -> list[int]:
 
 
 def run_moves(
-    stores: Stores, move_ids: Sequence[int], now: datetime, owner: str, steps: Iterable[Step] = Step
+    stores: Stores, move_ids: Sequence[int], now: datetime, owner: str, steps: Iterable[MoveStep] = MoveStep
 ) -> list[StepResult]:
     """Run the steps for a group of moves in this process, and return each move's last result.
 
@@ -80,7 +80,7 @@ def run_in_groups(
 
 def _run_groups(
     stores: Stores, groups: Sequence[list[int]], now: datetime, owner: str, lanes: int
-) -> Iterator[Outcome]:
+) -> Iterator[GroupOutcome]:
     run = partial(run_group, stores, now=now, owner=owner)
     if lanes <= 1:
         yield from map(run, groups)
@@ -102,16 +102,16 @@ def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> 
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
     deletes = [record for record in moves if record.transition is Transition.DELETE]
     for record in (*deletes, *emptied_moves(stores, dataset, moves)):
-        cancel_if_abandoned(Work(stores, dataset, record, now, owner))
+        cancel_if_abandoned(MoveContext(stores, dataset, record, now, owner))
     for record in moves:
-        resume_return(Work(stores, dataset, record, now, owner))
+        resume_return(MoveContext(stores, dataset, record, now, owner))
     if dataset.form is not Form.DOCUMENTS and stores.is_one_database:
         return 0
     committed = stores.ledger.moves(dataset.name, [State.COMMITTED])
     if dataset.form is Form.DOCUMENTS:
         committed = [record for record in committed if record.details.has_unretired_source]
         for record in committed:
-            run_moves(stores, [record.move_id], now, owner, [Step.COMMIT])
+            run_moves(stores, [record.move_id], now, owner, [MoveStep.COMMIT])
         return len(committed)
     sealed = tables.sealed_parent(dataset.name)
     with stores.hot.transaction("list", sealed, read_only=True) as connection:
@@ -120,7 +120,7 @@ def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> 
     if committed:
         marks.guard_move(stores, f"moves of {dataset.name}", marks.stores_of(stores, dataset), advances=True)
     for record in committed:
-        retire_source(Work(stores, dataset, record, now, owner))
+        retire_source(MoveContext(stores, dataset, record, now, owner))
     return len(committed)
 
 
@@ -150,7 +150,7 @@ def _receipt(record: MoveRecord) -> Receipt:
     )
 
 
-def read_verdict(stores: Stores, dataset: Dataset, span: Range, now: datetime) -> Verdict:
+def read_verdict(stores: Stores, dataset: Dataset, span: TimeRange, now: datetime) -> Verdict:
     """Return the results of the checkpoints that the rows of a range take on leaving the hot tier. Read-only."""
     leaving = (Transition.HOT_TO_WARM, Transition.MERGE)
     # Moves first: one that commits in between is then found in its new tier.

@@ -12,7 +12,7 @@ from tiering import errors
 from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.plan.storage_class import RANKS, next_class
 from tiering.lifecycle.readable import UNREADABLE, is_out_of_lake, object_of
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import State, Tier
 from tiering.stores.lake.compact import change_files
 from tiering.stores.ledger.move_details import MoveDetails
@@ -23,7 +23,7 @@ from tiering.stores.ledger.records import MoveRecord
 class LakeObjectArchival(TransitionEffects):
     """Changes the storage class of a cold unit's object."""
 
-    def seal(self, work: Work) -> MoveRecord:
+    def seal(self, work: MoveContext) -> MoveRecord:
         """Record the object and its target storage class."""
         unit = work.home(Tier.COLD)
         step = next_class(work.dataset.storage, unit.storage_class, unit.unit.end, work.now)
@@ -37,7 +37,7 @@ class LakeObjectArchival(TransitionEffects):
             details=MoveDetails(storage_class=wanted, class_before=unit.storage_class),
         )
 
-    def copy(self, work: Work) -> MoveRecord:
+    def copy(self, work: MoveContext) -> MoveRecord:
         """Change the object's storage class, unless an earlier attempt already did."""
         objects, key = work.stores.objects, work.stores.key(work.record.source)
         stat = objects.stat(key)
@@ -47,7 +47,7 @@ class LakeObjectArchival(TransitionEffects):
         created = MoveDetails(etag=stat.etag, object_key=key)
         return work.advance_and_commit(State.COPIED, bytes_after=stat.size, details=created)
 
-    def verify(self, work: Work) -> MoveRecord:
+    def verify(self, work: MoveContext) -> MoveRecord:
         """Compare the object's metadata with the unit's ledger record.
 
         Raises:
@@ -67,7 +67,7 @@ class LakeObjectArchival(TransitionEffects):
             )
         return work.verified()
 
-    def commit(self, work: Work) -> MoveRecord:
+    def commit(self, work: MoveContext) -> MoveRecord:
         """Record the storage class. A deep-archived object leaves the Iceberg table in the same transaction."""
         stores, name, details = work.stores, work.dataset.name, work.record.details
         unit = work.home(Tier.COLD)

@@ -9,7 +9,7 @@ from itertools import islice
 from tiering import errors
 from tiering.lifecycle import anchors, marks
 from tiering.lifecycle.plan import audit as chain
-from tiering.lifecycle.plan.fsck import Code, Finding
+from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
 from tiering.model import Span
 from tiering.policy.spans import add
 from tiering.stores.ledger import audit
@@ -22,7 +22,7 @@ ANCHOR_KEPT = Span(months=12)
 """The object lock period of an anchor, if the bucket supports object lock."""
 
 
-def anchor_head(stores: Stores, now: datetime) -> chain.Anchor | None:
+def anchor_head(stores: Stores, now: datetime) -> chain.ChainAnchor | None:
     """Store the chain's head as a small object in the lake bucket, once per head. Return None if the chain is empty.
 
     Also advances the high-water marks. If the bucket is unavailable or the stores diverge, a later run writes it.
@@ -31,7 +31,7 @@ def anchor_head(stores: Stores, now: datetime) -> chain.Anchor | None:
     if head is None:
         return None
     position, digest, clock = head
-    anchor = chain.Anchor(position, digest)
+    anchor = chain.ChainAnchor(position, digest)
     # Without object lock, only the bucket's access policy protects the anchor.
     until = add(max(now, clock), ANCHOR_KEPT) if stores.objects.is_lockable() else None
     if mark := marks.advance(stores):
@@ -40,7 +40,7 @@ def anchor_head(stores: Stores, now: datetime) -> chain.Anchor | None:
     return anchor
 
 
-def check_chain(stores: Stores, *, went_back: bool = False) -> list[Finding]:
+def check_chain(stores: Stores, *, went_back: bool = False) -> list[FsckFinding]:
     """Recompute the whole chain and compare it with every anchor. The earliest break comes first.
 
     Anchors that a restore explains are no breaks. They are a divergence until a reconciliation accepts them, and a note
@@ -49,11 +49,13 @@ def check_chain(stores: Stores, *, went_back: bool = False) -> list[Finding]:
     applying = set(anchors.listed(stores.objects))
     abandoned, acceptances = anchors.abandoned(stores, went_back=went_back), anchors.acceptances(stores.warm)
     applying.difference_update(abandoned, *(acceptance.anchors for acceptance in acceptances))
-    breaks = chain.breaks((chain.Link(*link) for link in audit.links(stores.warm)), applying)
-    findings = [Finding(Code.BROKEN_CHAIN, found.subject, found.text) for found in islice(breaks, FINDINGS_MAX)]
+    breaks = chain.breaks((chain.ChainLink(*link) for link in audit.links(stores.warm)), applying)
+    findings = [
+        FsckFinding(FindingCode.BROKEN_CHAIN, found.subject, found.text) for found in islice(breaks, FINDINGS_MAX)
+    ]
     if abandoned:
         text = f"the lake has an anchor of link {abandoned[-1].position} from a history that a restore abandoned"
-        findings.append(Finding(Code.DIVERGED, "audit trail", text))
+        findings.append(FsckFinding(FindingCode.DIVERGED, "audit trail", text))
     return findings + [
-        Finding(Code.RESTORED_CHAIN, f"audit row {a.audit_id}", a.describe(applying)) for a in acceptances
+        FsckFinding(FindingCode.RESTORED_CHAIN, f"audit row {a.audit_id}", a.describe(applying)) for a in acceptances
     ]

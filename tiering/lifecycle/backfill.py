@@ -21,7 +21,7 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, marks
 from tiering.lifecycle.plan.backfill import plan_backfill, require_due_for_lake
-from tiering.lifecycle.plan.grid import Grid
+from tiering.lifecycle.plan.grid import UnitGrid
 from tiering.lifecycle.stored_rows import find_stored, same_key
 from tiering.lifecycle.survey import read_grid
 from tiering.lifecycle.work import retrying
@@ -41,7 +41,7 @@ _GIVEN, _THERE = "pg_temp.backfill_given", "pg_temp.backfill_there"
 
 
 @dataclass(frozen=True, slots=True)
-class Backfilled:
+class BackfillResult:
     """The result of a backfill.
 
     Attributes:
@@ -55,7 +55,7 @@ class Backfilled:
 
 def backfill(
     stores: Stores, dataset: Dataset, columns: tuple[str, ...], lines: Iterable[bytes], now: datetime, owner: str
-) -> Backfilled:
+) -> BackfillResult:
     """Write rows to the lake, and return when their units are verified and committed there.
 
     `lines` holds the rows in COPY text format, in chunks of any size. The last row with a given key wins.
@@ -77,11 +77,11 @@ def backfill(
         changed = _insert(connection, dataset, columns)
         connection.commit()
     _run_moves(stores, dataset, units, now, owner, is_first=False)
-    return Backfilled(units, changed)
+    return BackfillResult(units, changed)
 
 
 def _stage(
-    connection: Connection, dataset: Dataset, grid: Grid, columns: tuple[str, ...], lines: Iterable[bytes]
+    connection: Connection, dataset: Dataset, grid: UnitGrid, columns: tuple[str, ...], lines: Iterable[bytes]
 ) -> tuple[Unit, ...]:
     """Load the rows into a temporary table with the hot table's types, and return their units."""
     hot = identifier(tables.hot_parent(dataset))

@@ -11,7 +11,7 @@ from tiering import errors
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.documents import undo as documents
 from tiering.lifecycle.tables import undo as tables
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, Form, Tier, Transition
 from tiering.stores.ledger import trash as ledger
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
@@ -21,7 +21,7 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 
-def cancel(work: Work, connection: Connection, reason: str) -> None:
+def cancel(work: MoveContext, connection: Connection, reason: str) -> None:
     """End a move whose lease the transaction holds. Its sealed rows are late rows again, and its object is trash."""
     stores, move, is_documents = work.stores, work.record, work.dataset.form is Form.DOCUMENTS
     home = next(iter(units(connection, move.unit.dataset, move.unit.begin, fingerprints=False)), None)
@@ -47,7 +47,7 @@ def emptied_moves(stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord])
         return [by_trash[table] for table in trashed if not partitions.has_rows(connection, table)]
 
 
-def cancel_if_abandoned(work: Work) -> None:
+def cancel_if_abandoned(work: MoveContext) -> None:
     """Cancel a move that a killed delete has left behind, if it is still open and no process is working on it."""
     stores = work.stores
     if stores.ledger.move(work.record.move_id).state not in OPEN_STATES:

@@ -16,11 +16,11 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.defaults import examine
-from tiering.lifecycle.plan.columns import Lineage, plan_columns, trace_columns
+from tiering.lifecycle.plan.columns import ColumnLineage, plan_columns, trace_columns
 from tiering.model import Column, Dataset, Fingerprint, Kind, LakeColumn
 from tiering.stores.arrow.types import fields_in
 from tiering.stores.ledger.columns import (
-    Wanted,
+    WantedColumn,
     identity_of,
     known_columns,
     put_columns,
@@ -40,7 +40,7 @@ HINT = (
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class ColumnLayout:
     """A dataset's columns.
 
     Attributes:
@@ -66,7 +66,7 @@ class Layout:
         return self.live
 
 
-def read_layout(stores: Stores, dataset: Dataset) -> Layout:
+def read_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
     """Read a dataset's columns without recording changes.
 
     Raises:
@@ -81,7 +81,7 @@ def read_layout(stores: Stores, dataset: Dataset) -> Layout:
     return _layout(dataset.name, described, _trace(stores, dataset, described, source, *known))
 
 
-def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> Layout:
+def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> ColumnLayout:
     """Read a dataset's columns and record changes. Only this function assigns field ids. Raises as `read_layout`."""
     described, source = _describe(stores, dataset)
     with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
@@ -108,7 +108,7 @@ def _describe(stores: Stores, dataset: Dataset) -> tuple[list[tuple[int, str, st
         return described, identity_of(connection, parent)
 
 
-def _same(lineage: Lineage, known: Sequence[LakeColumn]) -> bool:
+def _same(lineage: ColumnLineage, known: Sequence[LakeColumn]) -> bool:
     return {c.field_id: c for c in lineage.columns} == {c.field_id: c for c in known}
 
 
@@ -119,7 +119,7 @@ def _trace(
     source: str,
     known_source: str,
     known: Sequence[LakeColumn],
-) -> Lineage:
+) -> ColumnLineage:
     plain = [(number, name, pg_type) for number, name, pg_type, _ in described]
     field_ids: Mapping[str, int] = {}
     if not known and stores.lake.exists(dataset.name):
@@ -147,15 +147,15 @@ def _unproven(stores: Stores, dataset: Dataset, known: Sequence[LakeColumn]) -> 
         return {c.field_id for c in known} - tagged_columns(connection, tables.sealed_parent(dataset.name)).keys()
 
 
-def _layout(dataset: str, described: Sequence[tuple[int, str, str, bool]], lineage: Lineage) -> Layout:
+def _layout(dataset: str, described: Sequence[tuple[int, str, str, bool]], lineage: ColumnLineage) -> ColumnLayout:
     ids = {c.name: c.field_id for c in lineage.columns}
     not_null = {name for _, name, _, is_not_null in described if is_not_null}
     live = plan_columns([(name, pg_type, flag) for _, name, pg_type, flag in described], ids)
     stored = plan_columns([(c.name, c.pg_type, c.is_live and c.name in not_null) for c in lineage.columns], ids)
-    return Layout(dataset, _with_history(live, lineage), _with_history(stored, lineage), lineage.problems)
+    return ColumnLayout(dataset, _with_history(live, lineage), _with_history(stored, lineage), lineage.problems)
 
 
-def _with_history(columns: Sequence[Column], lineage: Lineage) -> tuple[Column, ...]:
+def _with_history(columns: Sequence[Column], lineage: ColumnLineage) -> tuple[Column, ...]:
     live = {c.field_id: c for c in lineage.columns if c.is_live}
     return tuple(
         replace(c, initial_default=known.initial_default, unknown_until=known.unknown_until)
@@ -165,14 +165,14 @@ def _with_history(columns: Sequence[Column], lineage: Lineage) -> tuple[Column, 
     )
 
 
-def wanted(columns: Sequence[Column]) -> list[Wanted]:
+def wanted(columns: Sequence[Column]) -> list[WantedColumn]:
     """Describe the stored columns as the target schema of a companion table."""
-    return [Wanted(c.field_id, c.name, c.pg_type, c.nullable, c.initial_default) for c in columns]
+    return [WantedColumn(c.field_id, c.name, c.pg_type, c.nullable, c.initial_default) for c in columns]
 
 
-def wanted_compressed(columns: Sequence[Column], types: Mapping[str, str]) -> list[Wanted]:
+def wanted_compressed(columns: Sequence[Column], types: Mapping[str, str]) -> list[WantedColumn]:
     """Like `wanted`, for a table of compressed units. Decompression supplies the defaults there."""
-    return [Wanted(c.field_id, c.name, types[c.name], is_nullable=False) for c in columns]
+    return [WantedColumn(c.field_id, c.name, types[c.name], is_nullable=False) for c in columns]
 
 
 def warm_columns(connection: Connection, dataset: str) -> tuple[Column, ...]:

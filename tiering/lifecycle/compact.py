@@ -25,7 +25,14 @@ from tiering.lifecycle.defaults import default_row, with_defaults
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.collections import fingerprint_file, sum_of
 from tiering.lifecycle.lake_file import ensure_table, fetched
-from tiering.lifecycle.plan.compact import SMALL_BYTES, TARGET_BYTES, Group, Part, compacted_key, plan_groups
+from tiering.lifecycle.plan.compact import (
+    SMALL_BYTES,
+    TARGET_BYTES,
+    CompactionGroup,
+    CompactionPart,
+    compacted_key,
+    plan_groups,
+)
 from tiering.lifecycle.work import compared_columns, require_equal
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.stores.arrow.types import columns_in
@@ -43,7 +50,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
+class CompactionResult:
     """One compacted file, or one that a dry run would write.
 
     Attributes:
@@ -69,7 +76,7 @@ def compact(
     dry_run: bool = False,
     target_bytes: int = TARGET_BYTES,
     small_bytes: int = SMALL_BYTES,
-) -> list[Joined]:
+) -> list[CompactionResult]:
     """Compact a dataset's small lake files. Idempotent.
 
     Raises:
@@ -94,14 +101,14 @@ def compact(
         marks.advance(stores)
 
 
-def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes: int) -> tuple[Group, ...]:
+def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes: int) -> tuple[CompactionGroup, ...]:
     """Choose the groups of files to compact. Read-only."""
     with stores.warm.transaction("list compacted files of", dataset.name, read_only=True) as connection:
         joined = list_compacted(connection, dataset.name)
     in_lake = {file.location for file in stores.lake.files(dataset.name)} | {p for file in joined for p in file.parts}
     records = stores.ledger.units(dataset.name, fingerprints=False)
     cold = [r for r in records if r.tier is Tier.COLD and r.location in in_lake]
-    parts = [Part(r.unit, r.location, r.size_bytes, r.row_count) for r in cold]
+    parts = [CompactionPart(r.unit, r.location, r.size_bytes, r.row_count) for r in cold]
     partition = stores.lake.partition(dataset.name)
     lacking = files_without_defaults(stores, dataset)
     stale = {part for file in joined if file.location in lacking for part in file.parts} | lacking
@@ -117,19 +124,19 @@ def files_without_defaults(stores: Stores, dataset: Dataset) -> set[str]:
     return stores.lake.files_without(dataset.name, ids) if ids and stores.lake.exists(dataset.name) else set()
 
 
-def _describe(dataset: Dataset, group: Group) -> Joined:
+def _describe(dataset: Dataset, group: CompactionGroup) -> CompactionResult:
     rows = sum(part.row_count for part in group.parts)
-    return Joined(dataset.name, group.begin, group.end, len(group.parts), rows, group.size_bytes)
+    return CompactionResult(dataset.name, group.begin, group.end, len(group.parts), rows, group.size_bytes)
 
 
 def _compact_group(
     stores: Stores,
     dataset: Dataset,
-    group: Group,
+    group: CompactionGroup,
     known: Mapping[str, UnitRecord],
     columns: tuple[Column, ...],
     actor: str,
-) -> Joined:
+) -> CompactionResult:
     ensure_table(stores, dataset, columns)
     records = [known[part.location] for part in group.parts if part.location in known]
     prints: list[Fingerprint] = []
@@ -188,7 +195,7 @@ def _read_back(stores: Stores, dataset: Dataset, made: CompactedFile, columns: t
         )
 
 
-def _publish(stores: Stores, dataset: Dataset, group: Group, made: CompactedFile, actor: str) -> None:
+def _publish(stores: Stores, dataset: Dataset, group: CompactionGroup, made: CompactedFile, actor: str) -> None:
     """Replace the parts, and earlier compacted files of them, with the new file in one transaction."""
     with stores.warm.transaction("compact", str(group), lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         lock_publisher(connection, dataset.name)

@@ -51,7 +51,7 @@ _ADAPTERS: dict[str, TypeAdapter[Any]] = {form.KIND: TypeAdapter(form) for form 
 
 
 @dataclass
-class _Location:
+class _RecordLocation:
     """One location outside the database. After its first failure, `problem` is set and it is no longer written."""
 
     name: str
@@ -135,7 +135,7 @@ def read(stores: Stores, form: type[AnyRecord], *, is_synchronized: bool = False
 
 def read_backed_up(objects: ObjectStore, keys: Keyring, form: type[AnyRecord]) -> list[AnyRecord]:
     """Return the records of one kind from the backup location alone; raise if it cannot be listed."""
-    location = _Location("the backup location", objects, keys)
+    location = _RecordLocation("the backup location", objects, keys)
     location.scan(form.KIND)
     return _decode(form, _fetch([location], (), []))
 
@@ -150,7 +150,7 @@ class BucketRecords:
 
     def erased_objects(self) -> dict[str, str | None]:
         """Map each erased object's key to its successor, as in `ErasedObjects`; raise if a bucket cannot be listed."""
-        locations, problems = [_Location("a lake bucket", bucket) for bucket in self._buckets], list[str]()
+        locations, problems = [_RecordLocation("a lake bucket", bucket) for bucket in self._buckets], list[str]()
         for location in locations:
             location.scan(ErasedObjects.KIND)
         bodies = _fetch(locations, self._names, problems)
@@ -160,24 +160,24 @@ class BucketRecords:
         return successors_of(self._records)
 
 
-def _open(stores: Stores) -> tuple[list[_Location], list[str]]:
+def _open(stores: Stores) -> tuple[list[_RecordLocation], list[str]]:
     """Return the locations, this region's lake bucket first, and a sentence for each that is misconfigured."""
-    locations, problems = [_Location("the lake bucket", stores.objects, store=LAKE)], []
+    locations, problems = [_RecordLocation("the lake bucket", stores.objects, store=LAKE)], []
     try:
         for region, bucket in stores.open_regions().items():
-            locations.append(_Location(f"region {region}", replace(bucket, timeout_seconds=TIMEOUT_SECONDS)))
+            locations.append(_RecordLocation(f"region {region}", replace(bucket, timeout_seconds=TIMEOUT_SECONDS)))
     except errors.SettingsError as exc:
         problems.append(f"The compliance records in other regions are not up to date: {exc}")
     try:
         if backups := stores.open_backups(TIMEOUT_SECONDS):
-            locations.append(_Location("the backup location", *backups, store=VAULT))
+            locations.append(_RecordLocation("the backup location", *backups, store=VAULT))
     except errors.SettingsError as exc:
         problems.append(f"The compliance records in the backup location are not up to date: {exc}")
     return locations, problems
 
 
-def _on_each(locations: Sequence[_Location], action: Callable[[_Location], None]) -> None:
-    def attempt(location: _Location) -> None:
+def _on_each(locations: Sequence[_RecordLocation], action: Callable[[_RecordLocation], None]) -> None:
+    def attempt(location: _RecordLocation) -> None:
         try:
             action(location)
         except errors.TieringError as exc:
@@ -188,7 +188,7 @@ def _on_each(locations: Sequence[_Location], action: Callable[[_Location], None]
 
 
 def _fetch_own(
-    stores: Stores, locations: Sequence[_Location], known: Collection[str], problems: list[str]
+    stores: Stores, locations: Sequence[_RecordLocation], known: Collection[str], problems: list[str]
 ) -> dict[str, bytes]:
     """Like `_fetch`, without the records of other installations. An old record has no ID, so its location decides."""
     installation_id = stores.ownership.installation_id()
@@ -206,7 +206,7 @@ def _is_foreign(body: bytes, installation_id: str) -> bool:
     return bool(found and installation_id and found[1].decode() != installation_id)
 
 
-def _fetch(locations: Sequence[_Location], known: Collection[str], problems: list[str]) -> dict[str, bytes]:
+def _fetch(locations: Sequence[_RecordLocation], known: Collection[str], problems: list[str]) -> dict[str, bytes]:
     """Fetch the listed records that are not `known`, each from the first location that has an intact copy."""
 
     def first_intact(name: str) -> bytes | None:
@@ -225,7 +225,7 @@ def _fetch(locations: Sequence[_Location], known: Collection[str], problems: lis
         return {name: body for name, body in zip(names, pool.map(first_intact, names), strict=True) if body}
 
 
-def _report(locations: Sequence[_Location], problems: list[str]) -> list[str]:
+def _report(locations: Sequence[_RecordLocation], problems: list[str]) -> list[str]:
     problems += [
         f"The compliance records in {location.name} are not up to date: {location.problem}."
         for location in locations

@@ -6,22 +6,24 @@ The hash in an object's metadata proves nothing about its bytes, so the object i
 from __future__ import annotations
 
 from tiering import errors
-from tiering.lifecycle.plan.fsck import Code, Finding
+from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
 from tiering.stores.ledger.object_checks import LiveObject, put_check
 from tiering.stores.opening import Stores
 from tiering.stores.ports import ObjectStat
 
 
-def compare_listing(live: LiveObject, stat: ObjectStat | None) -> Finding | None:
+def compare_listing(live: LiveObject, stat: ObjectStat | None) -> FsckFinding | None:
     """Report an object that is absent or has another size."""
     if stat is None:
-        return Finding(Code.MISSING_OBJECT, live.subject, f"{live.location} is not in the bucket")
+        return FsckFinding(FindingCode.MISSING_OBJECT, live.subject, f"{live.location} is not in the bucket")
     if stat.size != live.size_bytes:
-        return Finding(Code.WRONG_SIZE, live.subject, f"{live.location} has {stat.size} bytes, not {live.size_bytes}")
+        return FsckFinding(
+            FindingCode.WRONG_SIZE, live.subject, f"{live.location} has {stat.size} bytes, not {live.size_bytes}"
+        )
     return None
 
 
-def check_object(stores: Stores, live: LiveObject, *, is_recorded: bool) -> Finding | None:
+def check_object(stores: Stores, live: LiveObject, *, is_recorded: bool) -> FsckFinding | None:
     """Read an object whole, and report how it differs. Of one in deep archive, only the size is compared.
 
     With `is_recorded`, the result goes into the ledger, where queries and the alert find it.
@@ -32,7 +34,7 @@ def check_object(stores: Stores, live: LiveObject, *, is_recorded: bool) -> Find
     return finding
 
 
-def record_check(stores: Stores, live: LiveObject, finding: Finding | None) -> None:
+def record_check(stores: Stores, live: LiveObject, finding: FsckFinding | None) -> None:
     """Record the result of `check_object`."""
     with stores.warm.transaction("record the check of", live.location) as connection:
         put_check(connection, live.location, finding.code if finding else "")
@@ -44,9 +46,9 @@ def describe_damage(operation: str, live: LiveObject) -> errors.CorruptCopy:
     return errors.CorruptCopy(operation, live.subject, cause, f"Run `tiering scrub --object {live.location}`.")
 
 
-def _read_and_compare(stores: Stores, live: LiveObject) -> Finding | None:
+def _read_and_compare(stores: Stores, live: LiveObject) -> FsckFinding | None:
     key = stores.key(live.location)
-    wrong_hash = Finding(Code.WRONG_HASH, live.subject, f"{live.location} differs from what was written")
+    wrong_hash = FsckFinding(FindingCode.WRONG_HASH, live.subject, f"{live.location} differs from what was written")
     try:
         if finding := compare_listing(live, stores.objects.stat(key)):
             return finding
@@ -55,5 +57,5 @@ def _read_and_compare(stores: Stores, live: LiveObject) -> Finding | None:
     except errors.NotFound:
         return compare_listing(live, None)
     except errors.InDeepArchive:
-        return wrong_hash if live.problem == Code.WRONG_HASH else None
+        return wrong_hash if live.problem == FindingCode.WRONG_HASH else None
     return None

@@ -23,7 +23,7 @@ from tiering.stores.ports import RestoreState, RestoreStatus
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class RestoreChange:
     """An object whose restore state has changed, with its previous state."""
 
     record: ObjectRecord
@@ -118,7 +118,7 @@ def _after(known: ObjectRecord, status: RestoreStatus, now: datetime, speed: str
     return replace(known, restore_state=status.state, ready_at=None, until=status.until)
 
 
-def poll(stores: Stores, now: datetime, actor: str, *, dataset: str | None = None) -> list[Change]:
+def poll(stores: Stores, now: datetime, actor: str, *, dataset: str | None = None) -> list[RestoreChange]:
     """Poll every pending or finished restore once, and return those whose state has changed.
 
     Safe to run concurrently and after a crash; each change is returned to exactly one caller.
@@ -132,7 +132,7 @@ def poll(stores: Stores, now: datetime, actor: str, *, dataset: str | None = Non
     return [change for change in changes if change]
 
 
-def _poll_one(stores: Stores, record: ObjectRecord, now: datetime, actor: str) -> Change | None:
+def _poll_one(stores: Stores, record: ObjectRecord, now: datetime, actor: str) -> RestoreChange | None:
     try:
         status = bucket_of(stores, record).restore_status(record.key)
     except errors.NotFound:
@@ -145,7 +145,7 @@ def _poll_one(stores: Stores, record: ObjectRecord, now: datetime, actor: str) -
             return None
         details = {"object": record.location, "state": after.restore_state, "until": after.until}
         audit(connection, actor, "restore-object", record.dataset, record.begin, details)
-    return Change(after, record.restore_state)
+    return RestoreChange(after, record.restore_state)
 
 
 def bucket_of(stores: Stores, record: ObjectRecord) -> S3Objects:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 if TYPE_CHECKING:  # slow imports, which a survey of files must not pay for
     from tiering.lifecycle.checkpoints import CheckpointReport
-    from tiering.lifecycle.work import Work
+    from tiering.lifecycle.work import MoveContext
     from tiering.stores.ledger.records import MoveRecord
 
 
@@ -17,16 +17,16 @@ class TransitionEffects(Protocol):
     any point and is then called again, so it records a target before writing it.
     """
 
-    def seal(self, work: Work) -> MoveRecord:
+    def seal(self, work: MoveContext) -> MoveRecord:
         """Fix the source, so that it no longer changes unnoticed. Advances to SEALED."""
 
-    def copy(self, work: Work) -> MoveRecord:
+    def copy(self, work: MoveContext) -> MoveRecord:
         """Make the new copy, which no reader sees yet. Advances to COPIED."""
 
-    def verify(self, work: Work) -> MoveRecord:
+    def verify(self, work: MoveContext) -> MoveRecord:
         """Compare the copy with its source. Advances to VERIFIED, or raises VerificationError."""
 
-    def commit(self, work: Work) -> MoveRecord:
+    def commit(self, work: MoveContext) -> MoveRecord:
         """Make the copy authoritative and trash what it supersedes, in one transaction. Advances to COMMITTED."""
 
 
@@ -34,5 +34,5 @@ class TransitionEffects(Protocol):
 class CheckedTransitionEffects(TransitionEffects, Protocol):
     """A transition that puts rows in a new place, and therefore validates their quality between seal and copy."""
 
-    def check(self, work: Work) -> CheckpointReport:
+    def check(self, work: MoveContext) -> CheckpointReport:
         """Run the checkpoint. To read the rows only once, it may make the copy as well (`work.made_at`)."""

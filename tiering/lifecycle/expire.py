@@ -13,7 +13,7 @@ from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.tables import hot_to_warm, merge
-from tiering.lifecycle.work import Work, require_no_hold
+from tiering.lifecycle.work import MoveContext, require_no_hold
 from tiering.model import Form, State, StorageClass, Tier
 from tiering.stores.lake.compact import change_files, lock_publisher
 from tiering.stores.ledger.move_details import MoveDetails
@@ -26,19 +26,19 @@ from tiering.stores.postgres import partitions as tables
 class UnitExpiry(TransitionEffects):
     """Hides a unit of a table or collection, and trashes its copy."""
 
-    def seal(self, work: Work) -> MoveRecord:
+    def seal(self, work: MoveContext) -> MoveRecord:
         """Record the source. For a table's unit that has expired, seal the late rows that have arrived since."""
         unit = work.home()
         if unit.tier is Tier.EXPIRED and work.dataset.form is Form.TABLE:
             return merge.TableMerge().seal(work)
         return work.seal_unit(unit)
 
-    def copy(self, work: Work) -> MoveRecord:
+    def copy(self, work: MoveContext) -> MoveRecord:
         """Copy the late documents of a unit that has already expired to the move's trash. Otherwise copy nothing."""
         if work.dataset.form is Form.TABLE or work.home().tier is not Tier.EXPIRED:
             return work.advance_and_commit(State.COPIED)
         source, trash = documents.hot_of(work), documents.trash_of(work)
-        tally = documents.Tally()
+        tally = documents.DocumentTally()
         for batch in tally.passing(source.read(work.unit)):
             record_format(work.stores, work.dataset, work.unit, batch)
             with documents.fenced(work):
@@ -48,11 +48,11 @@ class UnitExpiry(TransitionEffects):
             State.COPIED, row_count=tally.fingerprint.row_count, bytes_before=tally.size_bytes, details=details
         )
 
-    def verify(self, work: Work) -> MoveRecord:
+    def verify(self, work: MoveContext) -> MoveRecord:
         """Advance the move. `retire_source` compares each late document with the trash before removing it."""
         return work.advance_and_commit(State.VERIFIED)
 
-    def commit(self, work: Work) -> MoveRecord:
+    def commit(self, work: MoveContext) -> MoveRecord:
         """Hide the unit from all readers. Its last fingerprint stays in the ledger and the audit trail.
 
         Raises:
@@ -85,7 +85,7 @@ class UnitExpiry(TransitionEffects):
             return work.advance(connection, State.COMMITTED, details=details)
 
 
-def _retire_object(work: Work, connection: Connection, unit: UnitRecord) -> None:
+def _retire_object(work: MoveContext, connection: Connection, unit: UnitRecord) -> None:
     """Drop a cold unit's read copy, remove its file from the Iceberg table and trash its object."""
     name = work.dataset.name
     rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
@@ -97,7 +97,7 @@ def _retire_object(work: Work, connection: Connection, unit: UnitRecord) -> None
     work.trash(connection, "lake", unit.location, unit.size_bytes)
 
 
-def _retire_documents(work: Work, connection: Connection, unit: UnitRecord) -> None:
+def _retire_documents(work: MoveContext, connection: Connection, unit: UnitRecord) -> None:
     if unit.tier in (Tier.COLD, Tier.WARM):
         # Also for a cold unit: documents that changed during its export may still be in the warm collection.
         place = documents.warm_of(work)
@@ -107,7 +107,7 @@ def _retire_documents(work: Work, connection: Connection, unit: UnitRecord) -> N
         work.trash(connection, "documents", trash_location(trash, "hot"), work.record.bytes_before)
 
 
-def _retire_late_rows(work: Work, connection: Connection) -> None:
+def _retire_late_rows(work: MoveContext, connection: Connection) -> None:
     trash = tables.trash_table(work.unit, work.record.move_id, "hot")
     work.trash(connection, "hot", trash, work.record.bytes_before)
     if work.stores.is_one_database:

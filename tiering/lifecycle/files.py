@@ -32,7 +32,7 @@ from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
 from tiering.stores.ports import ObjectStat
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.work import Work
+    from tiering.lifecycle.work import MoveContext
 
 log = logging.getLogger(__name__)
 
@@ -151,7 +151,7 @@ def _record(bucket: str, dataset: Dataset, begin: datetime, stat: ObjectStat) ->
 class FileTransition(TransitionEffects):
     """Changes the storage class of a unit's files, or expires them."""
 
-    def seal(self, work: Work) -> MoveRecord:
+    def seal(self, work: MoveContext) -> MoveRecord:
         """Record the unit's current objects and their target storage class."""
         stores, dataset = work.stores, work.dataset
         if not stores.files.is_versioned():
@@ -175,7 +175,7 @@ class FileTransition(TransitionEffects):
                 details=MoveDetails(storage_class=wanted, class_before=current),
             )
 
-    def copy(self, work: Work) -> MoveRecord:
+    def copy(self, work: MoveContext) -> MoveRecord:
         """Change the class of every object that is still in a warmer one. A retry continues with the rest."""
         if work.record.transition is Transition.EXPIRE:
             return work.advance_and_commit(State.COPIED)
@@ -190,7 +190,7 @@ class FileTransition(TransitionEffects):
             _update_records(work, chunk, changed)
         return work.advance_and_commit(State.COPIED, target=work.stores.files.location(work.dataset.prefix))
 
-    def verify(self, work: Work) -> MoveRecord:
+    def verify(self, work: MoveContext) -> MoveRecord:
         """Check each object's class, size and ETag, and then delete the version that it was copied from.
 
         Raises:
@@ -215,7 +215,7 @@ class FileTransition(TransitionEffects):
         size = sum(record.size for record in kept)
         return work.verified(row_count=len(kept), bytes_after=size)
 
-    def commit(self, work: Work) -> MoveRecord:
+    def commit(self, work: MoveContext) -> MoveRecord:
         """Record the unit's class and tier, or its expiry.
 
         Raises:
@@ -244,7 +244,7 @@ class FileTransition(TransitionEffects):
             return work.advance(connection, State.COMMITTED)
 
 
-def _classes(work: Work, objects: Iterable[ObjectRecord]) -> tuple[StorageClass, StorageClass]:
+def _classes(work: MoveContext, objects: Iterable[ObjectRecord]) -> tuple[StorageClass, StorageClass]:
     """Return the unit's current and target storage class. They are equal if no change is due."""
     current = _warmest(objects)
     if current is None:
@@ -260,7 +260,7 @@ def _warmest(objects: Iterable[ObjectRecord]) -> StorageClass | None:
     return min((known_class(item.storage_class) for item in objects), key=RANKS.__getitem__, default=None)
 
 
-def _head_of(work: Work, listed: ObjectRecord, known: ObjectRecord | None) -> ObjectRecord | None:
+def _head_of(work: MoveContext, listed: ObjectRecord, known: ObjectRecord | None) -> ObjectRecord | None:
     """Return the record with the ETag from HEAD, which conditions use. None if the object was deleted or replaced."""
     if listed.size < ONE_CHUNK_MAX and "-" not in listed.etag and (known is None or known.etag == listed.etag):
         return listed  # HEAD would return the same ETag
@@ -274,7 +274,7 @@ def _head_of(work: Work, listed: ObjectRecord, known: ObjectRecord | None) -> Ob
     return replace(listed, etag=stat.etag, storage_class=stat.storage_class)
 
 
-def _changed(work: Work, record: ObjectRecord, wanted: StorageClass) -> ObjectRecord | None:
+def _changed(work: MoveContext, record: ObjectRecord, wanted: StorageClass) -> ObjectRecord | None:
     """Change one object's class. Return None if the object was deleted or replaced."""
     try:
         stat = work.stores.files.change_class(record.key, wanted, record.etag, keep_source=True)
@@ -283,7 +283,7 @@ def _changed(work: Work, record: ObjectRecord, wanted: StorageClass) -> ObjectRe
     return replace(record, etag=stat.etag, storage_class=stat.storage_class) if stat.size == record.size else None
 
 
-def _finished(work: Work, record: ObjectRecord) -> ObjectRecord | None:
+def _finished(work: MoveContext, record: ObjectRecord) -> ObjectRecord | None:
     try:
         stat = work.stores.files.finish_change(record.key, record.etag)
     except (errors.CommitConflict, errors.NotFound):
@@ -291,14 +291,14 @@ def _finished(work: Work, record: ObjectRecord) -> ObjectRecord | None:
     return replace(record, storage_class=stat.storage_class) if stat.size == record.size else None
 
 
-def _sealed(work: Work) -> list[ObjectRecord]:
+def _sealed(work: MoveContext) -> list[ObjectRecord]:
     with work.stores.warm.transaction("list objects of", str(work.unit), read_only=True) as connection:
         return list_objects(
             connection, dataset=work.dataset.name, begin=work.unit.begin, bucket=work.stores.files.bucket
         )
 
 
-def _update_records(work: Work, before: Iterable[ObjectRecord], after: Iterable[ObjectRecord | None]) -> None:
+def _update_records(work: MoveContext, before: Iterable[ObjectRecord], after: Iterable[ObjectRecord | None]) -> None:
     """Update the objects' records, and remove those of objects that were overwritten or deleted."""
     pairs = list(zip(before, after, strict=True))
     changed = [now for was, now in pairs if now and now != was]

@@ -27,7 +27,7 @@ from tiering.lifecycle.documents.trash import read_trash_location
 from tiering.lifecycle.documents.unknown import find_unknown
 from tiering.lifecycle.lake_file import fetched
 from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.plan.fsck import Code, Finding, confirmed_findings
+from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding, confirmed_findings
 from tiering.lifecycle.plan.grid import overlapping
 from tiering.lifecycle.plan.marks import went_back
 from tiering.lifecycle.plan.undo import has_deleted_rows
@@ -58,7 +58,7 @@ Progress = Callable[[str, int, int], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class FsckResult:
     """The result of a check.
 
     Attributes:
@@ -67,7 +67,7 @@ class Checked:
         rows: the number of rows that were counted or read (deep check only).
     """
 
-    findings: tuple[Finding, ...]
+    findings: tuple[FsckFinding, ...]
     units: int
     objects: int
     rows: int
@@ -80,10 +80,10 @@ class Checked:
     @property
     def is_complete(self) -> bool:
         """Whether everything could be read."""
-        return all(finding.code is not Code.UNREADABLE for finding in self.findings)
+        return all(finding.code is not FindingCode.UNREADABLE for finding in self.findings)
 
 
-def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progress = lambda *_: None) -> Checked:
+def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progress = lambda *_: None) -> FsckResult:
     """Check all datasets. With `deep`, also count every warm unit's rows and read every lake object in full.
 
     Warm copies are only counted, because the ledger has no fingerprint of them.
@@ -93,14 +93,14 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
     """
     moving = [d for d in stores.policies.datasets if d.state == "moves" and d.form is not Form.FILES]
     diverged = () if stores.is_reconciling else marks.divergences(stores)
-    all_findings = [Finding(Code.DIVERGED, one.store, one.text) for one in diverged]
+    all_findings = [FsckFinding(FindingCode.DIVERGED, one.store, one.text) for one in diverged]
     units = objects = rows = 0
-    reader = _Reader()
-    all_findings += [Finding(Code.UNKNOWN_DATASET, name, text) for name, text in find_orphans(stores)]
+    reader = _FsckReader()
+    all_findings += [FsckFinding(FindingCode.UNKNOWN_DATASET, name, text) for name, text in find_orphans(stores)]
     for dataset in moving:
         store = _TABLES if dataset.form is Form.TABLE else _DOCUMENTS
         edits = reader.check(store, dataset.name, partial(_find_edit, stores, dataset))
-        if any(finding.code is Code.EDITED_DEFINITION for finding in edits):
+        if any(finding.code is FindingCode.EDITED_DEFINITION for finding in edits):
             all_findings += edits
             continue
         check = _DatasetCheck(stores, dataset, now, reader, bool(diverged))
@@ -115,29 +115,31 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
             all_findings, rows = all_findings + contents, rows + read
     all_findings += reader.check(_TABLES, "stage tables", lambda: _left_in_stage(stores))
     all_findings += reader.check(_LAKE, "audit trail", lambda: check_chain(stores, went_back=went_back(diverged)))
-    return Checked((*all_findings, *reader.unreachable.values()), units, objects, rows)
+    return FsckResult((*all_findings, *reader.unreachable.values()), units, objects, rows)
 
 
-def _find_edit(stores: Stores, dataset: Dataset) -> Iterator[Finding]:
+def _find_edit(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]:
     if refusal := find_refusal(stores, dataset):
-        yield Finding(Code.EDITED_DEFINITION, dataset.name, refusal.cause)
+        yield FsckFinding(FindingCode.EDITED_DEFINITION, dataset.name, refusal.cause)
 
 
-class _Reader:
+class _FsckReader:
     """Runs the parts of a check, and turns their errors into findings."""
 
     def __init__(self) -> None:
-        self.unreachable: dict[str, Finding] = {}
+        self.unreachable: dict[str, FsckFinding] = {}
 
-    def check(self, store: str, subject: str, part: Callable[[], Iterable[Finding]]) -> list[Finding]:
+    def check(self, store: str, subject: str, part: Callable[[], Iterable[FsckFinding]]) -> list[FsckFinding]:
         """Run a part that reads `store`. An unreachable store is reported once, and not waited for again."""
-        findings: list[Finding] = []
+        findings: list[FsckFinding] = []
         try:
             findings.extend(() if store in self.unreachable else part())
         except (errors.StoreUnavailable, errors.SettingsError) as exc:
-            self.unreachable[store] = Finding(Code.UNREADABLE, store, f"{exc.operation} {exc.subject}: {exc.cause}")
+            self.unreachable[store] = FsckFinding(
+                FindingCode.UNREADABLE, store, f"{exc.operation} {exc.subject}: {exc.cause}"
+            )
         except errors.TieringError as exc:
-            findings.append(Finding(Code.UNREADABLE, subject, f"{exc.operation} {exc.subject}: {exc.cause}"))
+            findings.append(FsckFinding(FindingCode.UNREADABLE, subject, f"{exc.operation} {exc.subject}: {exc.cause}"))
         return findings
 
 
@@ -148,16 +150,16 @@ class _DatasetCheck:
     stores: Stores
     dataset: Dataset
     now: datetime
-    reader: _Reader
+    reader: _FsckReader
     is_diverged: bool
 
-    def run(self) -> tuple[list[Finding], tuple[int, int]]:
+    def run(self) -> tuple[list[FsckFinding], tuple[int, int]]:
         """Make one pass. Return the findings, and the number of units and objects checked."""
         stores, name = self.stores, self.dataset.name
         records, trash = stores.ledger.units(name), stores.ledger.trash(name)
         listed: dict[str, ObjectStat] = {}
 
-        def in_bucket() -> Iterator[Finding]:
+        def in_bucket() -> Iterator[FsckFinding]:
             listed.update({stores.location(o.key): o for o in stores.objects.list(f"lake/{name}/")})
             yield from self._objects(records, listed)
             yield from self._trash([item for item in trash if item.store == "lake"], listed)
@@ -172,7 +174,7 @@ class _DatasetCheck:
         findings = [finding for store, part in parts for finding in self.reader.check(store, name, part)]
         return findings, (len(records), len(listed))
 
-    def _tables(self, records: list[UnitRecord]) -> Iterator[Finding]:
+    def _tables(self, records: list[UnitRecord]) -> Iterator[FsckFinding]:
         stores, name = self.stores, self.dataset.name
         warm = {record.location: record for record in records if record.tier is Tier.WARM}
         with stores.warm.transaction("check", name, read_only=True) as connection:
@@ -182,31 +184,33 @@ class _DatasetCheck:
         for location in sorted(attached):
             if location not in warm and location not in copies:
                 text = "attached to the warm table, but not a unit in the ledger"
-                yield Finding(Code.UNKNOWN_PARTITION, location, text)
+                yield FsckFinding(FindingCode.UNKNOWN_PARTITION, location, text)
         cold = {record.unit for record in records if record.tier is Tier.COLD}
         for location, copy in copies.items():
             if location not in attached:
-                yield Finding(Code.MISSING_TABLE, str(copy.unit), f"its read copy {location} is missing")
+                yield FsckFinding(FindingCode.MISSING_TABLE, str(copy.unit), f"its read copy {location} is missing")
             elif copy.unit not in cold:
-                yield Finding(Code.TWO_COPIES, str(copy.unit), f"{location} is an outdated read copy of the unit")
+                yield FsckFinding(
+                    FindingCode.TWO_COPIES, str(copy.unit), f"{location} is an outdated read copy of the unit"
+                )
         for record in (record for location, record in warm.items() if location not in attached):
             text = f"the ledger points to {record.location}, which is not attached to the warm table"
-            yield Finding(Code.MISSING_TABLE, str(record.unit), text)
+            yield FsckFinding(FindingCode.MISSING_TABLE, str(record.unit), text)
         with stores.hot.transaction("check", name, read_only=True) as connection:
             hot = tables.hot_and_sealed(connection, self.dataset)
             owners = tables.children(connection, self.dataset.table) if self.dataset.table else []
         named = {(part.begin, part.end): part.name for part in hot if part.begin and part.end}
         named |= {(record.unit.begin, record.unit.end): str(record.unit) for record in records}
         for earlier, later in overlapping(named):
-            yield Finding(Code.OVERLAP, named[later], f"its time range overlaps that of {named[earlier]}")
+            yield FsckFinding(FindingCode.OVERLAP, named[later], f"its time range overlaps that of {named[earlier]}")
         left = {record.unit.begin: record for record in records}
         open_moves = {move.unit.begin for move in stores.ledger.moves(name, OPEN_STATES)}
         for part in (part for part in hot if part.name not in owners):  # those have late rows for the next merge
             if part.begin in left and part.end == left[part.begin].unit.end and part.begin not in open_moves:
                 text = f"{part.name} is still in the hot tier, though the unit is {left[part.begin].tier}"
-                yield Finding(Code.TWO_COPIES, str(left[part.begin].unit), text)
+                yield FsckFinding(FindingCode.TWO_COPIES, str(left[part.begin].unit), text)
 
-    def _columns(self) -> Iterator[Finding]:
+    def _columns(self) -> Iterator[FsckFinding]:
         name = self.dataset.name
         with self.stores.hot.transaction("describe", name, read_only=True) as connection:
             if not tables.exists(connection, tables.hot_parent(self.dataset)):
@@ -214,7 +218,7 @@ class _DatasetCheck:
         with self.stores.warm.transaction("describe", name, read_only=True) as connection:
             if not tables.exists(connection, tables.warm_parent(name)):
                 if self.stores.ledger.knows(name):  # a dataset that was never installed is not an inconsistency
-                    yield Finding(Code.SCHEMA_DRIFT, name, f"{tables.warm_parent(name)} does not exist")
+                    yield FsckFinding(FindingCode.SCHEMA_DRIFT, name, f"{tables.warm_parent(name)} does not exist")
                 return
             warm = {n: t for n, t, _ in tables.described_columns(connection, tables.warm_parent(name))}
         layout = read_layout(self.stores, self.dataset)
@@ -222,9 +226,9 @@ class _DatasetCheck:
         for column in sorted(hot.keys() | warm.keys()):
             if hot.get(column) != warm.get(column):
                 text = f"column {column} is {hot.get(column, 'absent')} hot and {warm.get(column, 'absent')} warm"
-                yield Finding(Code.SCHEMA_DRIFT, f"{name}.{column}", text)
+                yield FsckFinding(FindingCode.SCHEMA_DRIFT, f"{name}.{column}", text)
 
-    def _objects(self, records: list[UnitRecord], listed: dict[str, ObjectStat]) -> Iterator[Finding]:
+    def _objects(self, records: list[UnitRecord], listed: dict[str, ObjectStat]) -> Iterator[FsckFinding]:
         with self.stores.warm.transaction("list damaged objects of", self.dataset.name, read_only=True) as connection:
             damaged = list_damaged(connection)
         for live in (LiveObject.of_unit(record) for record in records if record.tier is Tier.COLD):
@@ -238,14 +242,14 @@ class _DatasetCheck:
         named |= {item.location for item in self.stores.ledger.trash(self.dataset.name)}
         named |= {move.target for move in self.stores.ledger.moves(self.dataset.name, OPEN_STATES)}
         for location in sorted(listed.keys() - named):
-            code = Code.UNKNOWN_OBJECT if self.is_diverged else Code.ORPHAN_OBJECT
-            yield Finding(code, location, f"{listed[location].size} bytes that nothing refers to")
+            code = FindingCode.UNKNOWN_OBJECT if self.is_diverged else FindingCode.ORPHAN_OBJECT
+            yield FsckFinding(code, location, f"{listed[location].size} bytes that nothing refers to")
 
     def _compacted(self) -> list[CompactedFile]:
         with self.stores.warm.transaction("list compacted files of", self.dataset.name, read_only=True) as connection:
             return list_compacted(connection, self.dataset.name)
 
-    def _lake(self, records: list[UnitRecord]) -> Iterator[Finding]:
+    def _lake(self, records: list[UnitRecord]) -> Iterator[FsckFinding]:
         name = self.dataset.name
         cold = {r.location: r for r in records if r.tier is Tier.COLD and not is_out_of_lake(r)}
         try:
@@ -253,27 +257,33 @@ class _DatasetCheck:
                 self.stores.objects.stat(self.stores.key(self.stores.lake.metadata_location(name)))
             files = {f.location: f for f in self.stores.lake.files(name)} if exists else {}
         except errors.NotFound as exc:
-            yield Finding(Code.MISSING_METADATA, name, f"{exc.subject} is not in the bucket")
+            yield FsckFinding(FindingCode.MISSING_METADATA, name, f"{exc.subject} is not in the bucket")
             return
         joined = {file.location: file for file in self._compacted()}
         hidden = {part for file in joined.values() for part in file.parts}
         for location in sorted(joined.keys() - files.keys()):
-            yield Finding(Code.NOT_IN_LAKE, location, "a compacted file that is not in the Iceberg table")
+            yield FsckFinding(FindingCode.NOT_IN_LAKE, location, "a compacted file that is not in the Iceberg table")
         for location in sorted(hidden - cold.keys()):
-            yield Finding(Code.LAKE_DIFFERS, location, "part of a compacted file, but not the copy of any unit")
+            yield FsckFinding(
+                FindingCode.LAKE_DIFFERS, location, "part of a compacted file, but not the copy of any unit"
+            )
         for location in sorted(hidden & files.keys()):
-            yield Finding(Code.LAKE_DIFFERS, location, "in the Iceberg table along with a compacted file of its rows")
+            yield FsckFinding(
+                FindingCode.LAKE_DIFFERS, location, "in the Iceberg table along with a compacted file of its rows"
+            )
         for location in sorted(cold.keys() - files.keys() - hidden):
-            yield Finding(Code.NOT_IN_LAKE, str(cold[location].unit), f"{location} is not in the Iceberg table")
+            yield FsckFinding(
+                FindingCode.NOT_IN_LAKE, str(cold[location].unit), f"{location} is not in the Iceberg table"
+            )
         for location in sorted(files.keys() - cold.keys() - joined.keys()):
-            yield Finding(Code.NOT_IN_LEDGER, location, "in the Iceberg table, but not the copy of any unit")
+            yield FsckFinding(FindingCode.NOT_IN_LEDGER, location, "in the Iceberg table, but not the copy of any unit")
         for location in sorted(files.keys() & cold.keys()):
             file, record = files[location], cold[location]
             if (file.size_bytes, file.row_count) != (record.size_bytes, record.row_count):
                 text = f"Iceberg has {plural(file.row_count, 'row')} in {file.size_bytes} bytes, unlike the ledger"
-                yield Finding(Code.LAKE_DIFFERS, str(record.unit), text)
+                yield FsckFinding(FindingCode.LAKE_DIFFERS, str(record.unit), text)
 
-    def _moves(self) -> Iterator[Finding]:
+    def _moves(self) -> Iterator[FsckFinding]:
         with self.stores.warm.transaction("check moves of", self.dataset.name, read_only=True) as connection:
             rows = fetch(
                 connection,
@@ -283,9 +293,9 @@ class _DatasetCheck:
             )
         for move_id, transition, begin, state, changed in rows:
             text = f"{transition} of {begin:%Y-%m-%d} has been {state} since {changed:%Y-%m-%d %H:%M}Z"
-            yield Finding(Code.STALE_MOVE, f"move {move_id}", text)
+            yield FsckFinding(FindingCode.STALE_MOVE, f"move {move_id}", text)
 
-    def _trash(self, items: list[TrashRecord], listed: dict[str, ObjectStat]) -> Iterator[Finding]:
+    def _trash(self, items: list[TrashRecord], listed: dict[str, ObjectStat]) -> Iterator[FsckFinding]:
         stores = self.stores
         over = subtract(subtract(self.now, stores.policies.undo_window), stores.policies.grace)
         moves = stores.ledger.moves(self.dataset.name, [State.COMMITTED]) if items else []
@@ -297,9 +307,9 @@ class _DatasetCheck:
             is_kept = kept_until > subtract(self.now, stores.policies.grace)
             if item.trashed_at < over and not is_kept and not self._is_locked(item):
                 text = f"superseded at {item.trashed_at:%Y-%m-%d %H:%M}Z and not swept yet, {item.size_bytes} bytes"
-                yield Finding(Code.OVERDUE_TRASH, item.location, text)
+                yield FsckFinding(FindingCode.OVERDUE_TRASH, item.location, text)
             if item.move_id not in unsettled and not self._is_there(item, listed):
-                yield Finding(Code.MISSING_TRASH, item.location, "deleted before its undo window ended")
+                yield FsckFinding(FindingCode.MISSING_TRASH, item.location, "deleted before its undo window ended")
 
     def _is_there(self, item: TrashRecord, listed: dict[str, ObjectStat]) -> bool:
         if item.store == "lake":
@@ -331,8 +341,8 @@ def _warm_store(dataset: Dataset) -> str:
 
 
 def _deep(
-    stores: Stores, dataset: Dataset, damaged: set[str], reader: _Reader, progress: Progress
-) -> tuple[list[Finding], int]:
+    stores: Stores, dataset: Dataset, damaged: set[str], reader: _FsckReader, progress: Progress
+) -> tuple[list[FsckFinding], int]:
     """Count the warm copies and read the cold ones. Units with a finding, or in deep archive, are skipped."""
     records = [r for r in stores.ledger.units(dataset.name) if r.tier is not Tier.EXPIRED]
     if dataset.form is Form.TABLE and records:  # their columns are read from the hot table
@@ -353,7 +363,7 @@ def _deep(
     return confirmed, rows
 
 
-def _deep_warm(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Finding]:
+def _deep_warm(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[FsckFinding]:
     if dataset.form is Form.DOCUMENTS:
         count = places.warm(stores, dataset).count(record.unit)
         # An open merge adds documents before its commit. No open move removes any, but one may be about to commit.
@@ -366,32 +376,36 @@ def _deep_warm(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Fin
             relation = stores.warm_tables.relation(connection, dataset, record, columns)
             count = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(relation))
     except errors.NotFound as exc:
-        return [Finding(Code.MISSING_TABLE, str(record.unit), exc.cause)]
+        return [FsckFinding(FindingCode.MISSING_TABLE, str(record.unit), exc.cause)]
     return _counted(record, count)
 
 
-def _counted(record: UnitRecord, count: int) -> list[Finding]:
+def _counted(record: UnitRecord, count: int) -> list[FsckFinding]:
     if count == record.row_count:
         return []
-    return [Finding(Code.WRONG_ROWS, str(record.unit), f"{plural(count, 'row')}, the ledger has {record.row_count:,}")]
+    return [
+        FsckFinding(
+            FindingCode.WRONG_ROWS, str(record.unit), f"{plural(count, 'row')}, the ledger has {record.row_count:,}"
+        )
+    ]
 
 
-def _deep_cold(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Finding]:
+def _deep_cold(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[FsckFinding]:
     """Compare the object's bytes with the ledger's hash, and its rows with the ledger's fingerprint."""
     unit = str(record.unit)
     try:
         with fetched(stores, record) as file:
             if hashlib.file_digest(file, "sha256").hexdigest() != record.sha256:  # type: ignore[arg-type]
-                return [Finding(Code.WRONG_HASH, unit, f"{record.location} differs from what was written")]
+                return [FsckFinding(FindingCode.WRONG_HASH, unit, f"{record.location} differs from what was written")]
             file.seek(0)
             if record.fingerprint is None:
                 return []
             differences = _differences(stores, dataset, record.fingerprint, file)
     except errors.NotFound as exc:
-        return [Finding(Code.MISSING_OBJECT, unit, exc.cause)]
+        return [FsckFinding(FindingCode.MISSING_OBJECT, unit, exc.cause)]
     except errors.CorruptCopy as exc:
-        return [Finding(Code.WRONG_HASH, unit, f"{record.location}: {exc.cause}")]
-    return [Finding(Code.WRONG_FINGERPRINT, unit, "; ".join(differences[:3]))] if differences else []
+        return [FsckFinding(FindingCode.WRONG_HASH, unit, f"{record.location}: {exc.cause}")]
+    return [FsckFinding(FindingCode.WRONG_FINGERPRINT, unit, "; ".join(differences[:3]))] if differences else []
 
 
 def _differences(stores: Stores, dataset: Dataset, expected: Fingerprint, file: IO[bytes]) -> list[str]:
@@ -405,8 +419,8 @@ def _differences(stores: Stores, dataset: Dataset, expected: Fingerprint, file: 
     )
 
 
-def _left_in_stage(stores: Stores) -> list[Finding]:
+def _left_in_stage(stores: Stores) -> list[FsckFinding]:
     return [
-        Finding(Code.LEFT_IN_STAGE, name, f"in the {database.name}, and no open move uses it")
+        FsckFinding(FindingCode.LEFT_IN_STAGE, name, f"in the {database.name}, and no open move uses it")
         for database, name, _ in unused_stage_tables(stores)
     ]

@@ -16,7 +16,7 @@ from psycopg2.extensions import connection as Connection
 import tiering.sql
 from tiering import errors
 from tiering.lifecycle import marks
-from tiering.lifecycle.columns import Layout, read_layout, record_layout, wanted, wanted_compressed
+from tiering.lifecycle.columns import ColumnLayout, read_layout, record_layout, wanted, wanted_compressed
 from tiering.lifecycle.creation import create_hot_tables
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.definitions.pin import apply_edits, pin_definition
@@ -28,7 +28,7 @@ from tiering.lifecycle.survey import late_units, read_grid
 from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.policy.spans import overlaps, unit_of
 from tiering.stores.bson.columns import document_columns
-from tiering.stores.ledger.columns import Wanted, changes_types, follow, follow_defaults
+from tiering.stores.ledger.columns import WantedColumn, changes_types, follow, follow_defaults
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.schema import install_ledger
 from tiering.stores.ledger.survey import overlapping_units
@@ -171,7 +171,7 @@ def _create_default_partition(stores: Stores, dataset: Dataset) -> None:
             existing.copy_owner(connection, late, dataset.table)
 
 
-def follow_columns(stores: Stores, dataset: Dataset, layout: Layout) -> None:
+def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> None:
     """Create a table's companions and views, or give them the columns of its layout."""
     parent = tables.hot_parent(dataset)
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -200,7 +200,7 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: Layout) -> None:
         create_view(stores, connection, dataset, layout, in_warm=True)
 
 
-def _create_hot_companions(connection: Connection, dataset: Dataset, layout: Layout) -> list[str]:
+def _create_hot_companions(connection: Connection, dataset: Dataset, layout: ColumnLayout) -> list[str]:
     """Create the late partition and the sealed parent. Return the tables that do not inherit column changes."""
     if dataset.table:
         return create_companions(connection, dataset, layout.stored)
@@ -215,7 +215,7 @@ def _create_hot_companions(connection: Connection, dataset: Dataset, layout: Lay
     return [sealed]
 
 
-def _record_layout(stores: Stores, dataset: Dataset) -> Layout:
+def _record_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
     try:
         return record_layout(stores, dataset)
     except errors.NotFound as exc:
@@ -309,7 +309,7 @@ def _create_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
             tables.create_partition(connection, table, parent, unit, dataset)
 
 
-def _follow(connection: Connection, dataset: Dataset, companions: Sequence[tuple[str, Sequence[Wanted]]]) -> None:
+def _follow(connection: Connection, dataset: Dataset, companions: Sequence[tuple[str, Sequence[WantedColumn]]]) -> None:
     """Apply the hot table's schema to its companions. Widening a type requires dropping the view first."""
     if any(changes_types(connection, table, columns) for table, columns in companions):
         execute_format(connection, "DROP VIEW IF EXISTS {}", f"live.{dataset.name}")

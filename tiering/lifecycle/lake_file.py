@@ -21,7 +21,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.checkpoints.plan import unsigned_columns
-from tiering.lifecycle.work import Work, both, compared_columns, fingerprint_of, made_at, verify_copy
+from tiering.lifecycle.work import MoveContext, both, compared_columns, fingerprint_of, made_at, verify_copy
 from tiering.model import Column, Dataset, Fingerprint, Span, State, StorageClass, Tier, Unit
 from tiering.model.table_time import is_epoch
 from tiering.policy.spans import due, unit_of
@@ -32,7 +32,7 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_fr
 from tiering.stores.limits import STORED_BYTES_MAX, fetch_into
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
-from tiering.stores.parquet.description import Description
+from tiering.stores.parquet.description import LakeFileDescription
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres.connection import identifier
@@ -52,7 +52,7 @@ def lake_key(unit: Unit, length: Span, sha256: str) -> str:
     return f"lake/{unit.dataset}/{path}/{unit.slug}-g{unit.generation}-{sha256[:16]}.parquet"
 
 
-def warm_relation(work: Work, columns: tuple[Column, ...]) -> sql.Composable:
+def warm_relation(work: MoveContext, columns: tuple[Column, ...]) -> sql.Composable:
     """Return the SQL relation that yields the unit's warm rows, whether or not they are compressed."""
     unit = work.home(Tier.WARM)
     with work.stores.warm.transaction("find", str(work.unit)) as connection:
@@ -63,7 +63,7 @@ Passing = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]
 
 
 def write_object(
-    work: Work,
+    work: MoveContext,
     relation: sql.Composable,
     columns: tuple[Column, ...],
     passing: Passing = iter,
@@ -75,7 +75,7 @@ def write_object(
 
 
 def write_batches(
-    work: Work,
+    work: MoveContext,
     batches: Iterable[pa.RecordBatch],
     columns: tuple[Column, ...],
     details: Callable[[], MoveDetails] = MoveDetails,
@@ -88,7 +88,7 @@ def write_batches(
     """
     stores, dataset, unit = work.stores, work.dataset, work.unit
     described = tuple((column.field_id, column.name, column.pg_type) for column in columns)
-    about = Description(unit, work.record.move_id, described, work.stores.ownership.installation_id())
+    about = LakeFileDescription(unit, work.record.move_id, described, work.stores.ownership.installation_id())
     # An unlinked file, which the kernel frees even if this process is killed.
     with tempfile.TemporaryFile(dir=stores.scratch_dir) as file, ThreadPoolExecutor(1) as beside:
         table = beside.submit(ensure_table, stores, dataset, columns, [unit])
@@ -119,7 +119,7 @@ def ensure_table(stores: Stores, dataset: Dataset, columns: tuple[Column, ...], 
     stores.lake.ensure_table(dataset.name, columns, length, dataset.time_column)
 
 
-def _put(work: Work, key: str, file: IO[bytes], written: parquet.ParquetReceipt) -> None:
+def _put(work: MoveContext, key: str, file: IO[bytes], written: parquet.ParquetReceipt) -> None:
     """Upload the file. For a dataset with `lock`, put it under object lock until its retention ends."""
     objects, retention = work.stores.objects, work.dataset.policy.retention
     until = due(work.unit.end, retention) if work.dataset.lock and retention else None
@@ -137,7 +137,7 @@ def _put(work: Work, key: str, file: IO[bytes], written: parquet.ParquetReceipt)
 
 
 def read_rows(
-    work: Work, relation: sql.Composable, columns: tuple[Column, ...]
+    work: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]
 ) -> Generator[pa.RecordBatch, None, None]:
     """Read a relation's rows. A table is read over several connections, and segments as arrays."""
 
@@ -154,7 +154,7 @@ def read_rows(
             yield from pgcopy.read_batches(connection, relation, columns)
 
 
-def verify_object(work: Work, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
+def verify_object(work: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
     """Verify the object's hash, and compare its rows with the fingerprint that PostgreSQL computes of the source."""
     subject, newest = str(work.unit), work.record.details.field_id_max
     # A column that was added after the export has its initial default in all of these rows.
@@ -179,14 +179,14 @@ def verify_object(work: Work, relation: sql.Composable, columns: tuple[Column, .
     return whole
 
 
-def _known_fingerprint(work: Work, stamp: str) -> Fingerprint | None:
+def _known_fingerprint(work: MoveContext, stamp: str) -> Fingerprint | None:
     """Return the fingerprint that PostgreSQL computed when the unit was compressed, if no segment has changed since."""
     moves = work.stores.ledger.moves(work.dataset.name, [State.COMMITTED, State.RECLAIMED], work.unit.begin)
     known = (move.details.compressed_fingerprint for move in moves if stamp and move.details.segments_stamp == stamp)
     return fingerprint_from_json(next(known, None))
 
 
-def _unsigned(work: Work, columns: Iterable[Column]) -> frozenset[str]:
+def _unsigned(work: MoveContext, columns: Iterable[Column]) -> frozenset[str]:
     """Return the columns in which the checkpoint has ruled out negative values. They are cheaper to hash."""
     with suppress(errors.PolicyError):  # the suite was broken after the check; this only costs time
         if not work.record.forced_because:
@@ -194,14 +194,14 @@ def _unsigned(work: Work, columns: Iterable[Column]) -> frozenset[str]:
     return frozenset()
 
 
-def written_unit(work: Work) -> UnitRecord:
+def written_unit(work: MoveContext) -> UnitRecord:
     """Build the ledger record of the object that this move has written."""
     move = work.record
     sha256 = move.details.sha256
     return UnitRecord(work.unit, Tier.COLD, move.target, False, move.row_count, move.bytes_after, sha256=sha256)
 
 
-def publish(work: Work, connection: Connection, replaces: UnitRecord | None) -> MoveRecord:
+def publish(work: MoveContext, connection: Connection, replaces: UnitRecord | None) -> MoveRecord:
     """Point the Iceberg table and the ledger at the new object, in the commit's transaction.
 
     Raises:
@@ -219,7 +219,7 @@ def publish(work: Work, connection: Connection, replaces: UnitRecord | None) -> 
     return work.advance(connection, State.COMMITTED)
 
 
-def withdraw(work: Work, connection: Connection, old: UnitRecord) -> None:
+def withdraw(work: MoveContext, connection: Connection, old: UnitRecord) -> None:
     """Take a unit's object out of the Iceberg table and trash it, in the commit's transaction."""
     if old.storage_class is not StorageClass.DEEP_ARCHIVE:
         change_files(connection, work.stores.lake, work.dataset.name, remove=[old.location])

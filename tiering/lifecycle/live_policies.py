@@ -16,12 +16,12 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Column, Dataset
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, execute_format, fetch, identifier, names
-from tiering.stores.postgres.row_security import Policy, RowSecurity
+from tiering.stores.postgres.row_security import RowSecurity, RowSecurityPolicy
 from tiering.stores.postgres.rows.children import hot_relation
 
 
 @dataclass(slots=True)
-class Helpers:
+class ViewFunctions:
     """The functions that one view calls to read with its reader's privileges. Each is named after its definition."""
 
     connection: Connection
@@ -54,7 +54,7 @@ def listed_types(columns: Sequence[Column]) -> sql.Composed:
     return sql.SQL(", ").join(sql.SQL("{} {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type)) for c in columns)
 
 
-def hot_rows(helpers: Helpers, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
+def hot_rows(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
     """Return the SELECT of the hot table. It may call a function, which the planner inlines.
 
     The function runs as the reader, which is necessary if policies limit the view's owner. And it has no dependencies,
@@ -69,7 +69,7 @@ def hot_rows(helpers: Helpers, security: RowSecurity, columns: Sequence[Column])
     return sql.SQL("SELECT * FROM {}()").format(helpers.add(definition.format(listed_types(columns), body)))
 
 
-def visible(helpers: Helpers, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
+def visible(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
     """Return the condition for the rows that the current role may see, in a relation named like the hot table."""
     table = sql.SQL("{}::regclass").format(sql.Literal(tables.regclass(tables.hot_parent(helpers.dataset))))
     is_current = sql.SQL("live.check_policies({}, {}) IS NOT NULL").format(table, sql.Literal(security.digest))
@@ -83,7 +83,7 @@ def visible(helpers: Helpers, security: RowSecurity, columns: Sequence[Column]) 
     )
 
 
-def _passes(helpers: Helpers, policy: Policy, columns: Sequence[Column]) -> sql.Composable:
+def _passes(helpers: ViewFunctions, policy: RowSecurityPolicy, columns: Sequence[Column]) -> sql.Composable:
     condition: sql.Composable = sql.SQL(f"({policy.condition})")  # written by the server itself
     if policy.reads_tables:
         used = [c for c in columns if policy.columns is None or c.name in policy.columns]

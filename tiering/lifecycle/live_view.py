@@ -18,9 +18,9 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
-from tiering.lifecycle.columns import Layout
+from tiering.lifecycle.columns import ColumnLayout
 from tiering.lifecycle.defaults import UNKNOWN_REMEDY, describe_unknown
-from tiering.lifecycle.live_policies import Helpers, hot_rows, listed_types, unlimited_only, visible
+from tiering.lifecycle.live_policies import ViewFunctions, hot_rows, listed_types, unlimited_only, visible
 from tiering.model import ColdRows, Column, Dataset
 from tiering.model.table_time import between_parameters
 from tiering.stores.opening import Stores
@@ -35,17 +35,19 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class _View:
+class _ViewDefinition:
     """A view's definition, and that of its function. The comment ends with a digest of both."""
 
     rows: sql.Composable
     rows_within: sql.Composable
-    helpers: Helpers
+    helpers: ViewFunctions
     is_barrier: bool
     comment: str
 
 
-def create_view(stores: Stores, connection: Connection, dataset: Dataset, layout: Layout, *, in_warm: bool) -> None:
+def create_view(
+    stores: Stores, connection: Connection, dataset: Dataset, layout: ColumnLayout, *, in_warm: bool
+) -> None:
     """Create or update the view and its function, in the warm database or else in a separate hot one."""
     if layout.problems:
         # The hot and warm types are incompatible. Keep the existing view until that is fixed.
@@ -71,7 +73,9 @@ def create_view(stores: Stores, connection: Connection, dataset: Dataset, layout
         execute(connection, "SELECT tiering.mark_cold_ranges(%s)", (dataset.name,))
 
 
-def is_current(stores: Stores, connection: Connection, dataset: Dataset, layout: Layout, *, in_warm: bool) -> bool:
+def is_current(
+    stores: Stores, connection: Connection, dataset: Dataset, layout: ColumnLayout, *, in_warm: bool
+) -> bool:
     """Return whether `create_view` would leave the view as it is. Read-only."""
     comment = tables.comment_of(connection, f"live.{dataset.name}")
     return comment == _define(stores, connection, dataset, layout.live, in_warm).comment
@@ -87,8 +91,8 @@ def omission(dataset: Dataset, *, is_one_database: bool) -> str:
 
 def _define(
     stores: Stores, connection: Connection, dataset: Dataset, columns: Sequence[Column], in_warm: bool
-) -> _View:
-    has_hot, helpers = stores.is_one_database or not in_warm, Helpers(connection, dataset)
+) -> _ViewDefinition:
+    has_hot, helpers = stores.is_one_database or not in_warm, ViewFunctions(connection, dataset)
     security = _row_security(stores, connection if has_hot else None, dataset)
     condition = visible(helpers, security, columns) if has_hot else unlimited_only(dataset.name, security)
     listed = sql.SQL(", ").join(_with_warning(dataset, column) for column in columns)
@@ -121,7 +125,7 @@ def _define(
         f"The {tiers} rows of {dataset.name}. It {omission(dataset, is_one_database=stores.is_one_database)}. "
         f"`tiering query` reads every tier. Definition {digest}."
     )
-    return _View(whole, within, helpers, security.is_enabled, comment)
+    return _ViewDefinition(whole, within, helpers, security.is_enabled, comment)
 
 
 def _row_security(stores: Stores, hot: Connection | None, dataset: Dataset) -> RowSecurity:

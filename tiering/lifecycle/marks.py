@@ -19,10 +19,10 @@ from datetime import datetime
 from tiering import errors
 from tiering.lifecycle import anchors
 from tiering.lifecycle.plan import marks as plan
-from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, LEDGER, WARM_MONGO, Kind, Mark
+from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, LEDGER, WARM_MONGO, DivergenceKind, Mark
 from tiering.lifecycle.plan.marks import Divergence as Divergence
 from tiering.lifecycle.stores import mark_ledger as ledger
-from tiering.lifecycle.stores.mark_holders import Held, Holder, LakeHolder, holders
+from tiering.lifecycle.stores.mark_holders import HeldMarks, LakeHolder, MarkHolder, holders
 from tiering.model import Dataset, Form
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
@@ -43,12 +43,12 @@ _retry_at: dict[tuple[str, str], float] = {}
 
 def divergences(stores: Stores) -> tuple[Divergence, ...]:
     """Return how the stores differ from the ledger; empty if they agree. Read-only. Unreachable stores are skipped."""
-    return _Check(stores, is_thorough=True).found
+    return _MarkCheck(stores, is_thorough=True).found
 
 
 def notice(stores: Stores) -> tuple[Divergence, ...]:
     """Like `divergences`, but also record them in the ledger, so that they last until `settle`."""
-    return _Check(stores, is_thorough=True).record()
+    return _MarkCheck(stores, is_thorough=True).record()
 
 
 def require_reconciled(stores: Stores, operation: str, needs: Collection[str] = ()) -> None:
@@ -60,7 +60,7 @@ def require_reconciled(stores: Stores, operation: str, needs: Collection[str] = 
         TieringError: one of the stores named in `needs` cannot be read.
     """
     if not stores.is_reconciling:
-        _Check(stores, needs, is_thorough=True).require_owner(operation).require(operation)
+        _MarkCheck(stores, needs, is_thorough=True).require_owner(operation).require(operation)
 
 
 def warn_if_diverged(stores: Stores) -> None:
@@ -82,13 +82,13 @@ def advance(stores: Stores, needs: Collection[str] = ()) -> Mark | None:
     Raises:
         TieringError: one of the stores named in `needs` cannot be read or written.
     """
-    check = _Check(stores, needs).require_owner("write a high-water mark")
+    check = _MarkCheck(stores, needs).require_owner("write a high-water mark")
     return None if check.record() else check.advance()
 
 
 def guard_move(stores: Stores, operation: str, needs: Collection[str], *, advances: bool) -> None:
     """Run `require_reconciled` and, if `advances`, `advance` for a step of a move, with one cheap check for both."""
-    check = _Check(stores, needs, is_hasty=True).require_owner(operation)
+    check = _MarkCheck(stores, needs, is_hasty=True).require_owner(operation)
     if not stores.is_reconciling:
         check.require(operation)
     if advances and not check.found:
@@ -112,7 +112,7 @@ def require_readable(stores: Stores, dataset: Dataset, begin: datetime) -> None:
     own = ledger.read_horizons(stores.warm, [dataset.name])
     if own.get(dataset.name, begin) <= begin:
         needs -= {WARM_MONGO}
-    check = _Check(stores, needs, only=needs)
+    check = _MarkCheck(stores, needs, only=needs)
     if found := plan.affecting(check.found, needs):
         try:
             plan.require_unaffected(dataset.name, begin, found, check.marks, own)
@@ -130,8 +130,8 @@ def stores_of(stores: Stores, dataset: Dataset) -> frozenset[str]:
 def notice_used_lake(stores: Stores) -> None:
     """Stop reads until the stores are reconciled, if a ledger that has never had a dataset meets a lake with rows."""
     if ledger.is_unused(stores.warm):
-        check = _Check(stores, only={LAKE})
-        if any(divergence.kind is Kind.AHEAD for divergence in check.found):
+        check = _MarkCheck(stores, only={LAKE})
+        if any(divergence.kind is DivergenceKind.AHEAD for divergence in check.found):
             ledger.record(stores.warm, [plan.NEW_LEDGER], check.state.settled)
 
 
@@ -154,18 +154,18 @@ def declare_in(objects: S3Objects, reason: str) -> None:
 
 def abandoned_mark(stores: Stores, store: str) -> Mark | None:
     """Return a store's newest mark that the ledger does not know, if it has one."""
-    check = _Check(stores, {store}, only={store})
+    check = _MarkCheck(stores, {store}, only={store})
     return max((mark for mark in check.marks if mark.token not in check.known), default=None)
 
 
 def newest_number(stores: Stores, store: str) -> int:
     """Return the number of a store's newest mark; 0 if it has none."""
-    return max((mark.number for mark in _Check(stores, {store}, only={store}).marks), default=0)
+    return max((mark.number for mark in _MarkCheck(stores, {store}, only={store}).marks), default=0)
 
 
 def skip_used_ids(stores: Stores) -> None:
     """Move the ledger's sequences past every id of an abandoned history, so that its names are not reused."""
-    _Check(stores, EVERY_STORE, is_thorough=True).skip_used_ids()
+    _MarkCheck(stores, EVERY_STORE, is_thorough=True).skip_used_ids()
 
 
 def settle(stores: Stores, actor: str) -> None:
@@ -174,7 +174,7 @@ def settle(stores: Stores, actor: str) -> None:
     Raises:
         TieringError: a configured store is unreachable. The divergence stays.
     """
-    check = _Check(stores, EVERY_STORE, is_thorough=True)
+    check = _MarkCheck(stores, EVERY_STORE, is_thorough=True)
     # Record first: once the new mark is written, the stores no longer show the divergence.
     ledger.record(stores.warm, check.found, check.state.settled)
     check.skip_used_ids()
@@ -196,11 +196,11 @@ def outdated_keys(stores: Stores) -> list[str]:
 
 
 def _declared(token: str, reason: str) -> Divergence:
-    return Divergence(LEDGER, Kind.DECLARED, reason, None, token)
+    return Divergence(LEDGER, DivergenceKind.DECLARED, reason, None, token)
 
 
 @dataclass
-class _Check:
+class _MarkCheck:
     """One comparison of the stores with the ledger, made on creation.
 
     Attributes:
@@ -218,8 +218,8 @@ class _Check:
 
     def __post_init__(self) -> None:
         self.state = ledger.read_state(self.stores.warm)
-        self.holders: dict[str, Holder] = {}
-        self.held: dict[str, Held] = {}
+        self.holders: dict[str, MarkHolder] = {}
+        self.held: dict[str, HeldMarks] = {}
         for name, holder in holders(self.stores, frozenset(self.needs)).items():
             is_away = self.is_hasty and time.monotonic() < _retry_at.get(self._key(name), 0)
             if name in self.only and (name in self.needs or not is_away):
@@ -233,7 +233,7 @@ class _Check:
             self.new = []
         self.found = (*self.state.recorded, *self.new)
 
-    def _read(self, name: str, holder: Holder) -> Held:
+    def _read(self, name: str, holder: MarkHolder) -> HeldMarks:
         held = holder.read(0 if self.is_thorough else self.state.confirmed.get(name, 0))
         if name == LAKE and not held.marks and (location := ledger.lake_location(self.stores.warm)):
             self.stores.key(location)  # raises if the setting names another bucket, which is no restore
@@ -263,14 +263,14 @@ class _Check:
             elif found:
                 yield found
 
-    def _in_lake(self, lake: LakeHolder, held: Held, found: Divergence | None) -> Iterator[Divergence]:
+    def _in_lake(self, lake: LakeHolder, held: HeldMarks, found: Divergence | None) -> Iterator[Divergence]:
         """Complete the lake's divergence, and add what only the lake shows: declarations and audit anchors."""
         if found:
             yield replace(found, horizons=lake.complete(max(held.marks)).horizons) if held.marks else found
         elif not held.marks:  # an installation from before marks existed may have been restored already
             for anchor in anchors.unmatched(self.stores.warm, sorted(anchors.listed(lake.objects))[-1:]):
                 text = f"the lake has an anchor of audit link {anchor.position}, which the ledger does not know"
-                yield Divergence(LAKE, Kind.AHEAD, text)
+                yield Divergence(LAKE, DivergenceKind.AHEAD, text)
         for token in held.declarations:
             if token not in self.state.accepted:
                 yield _declared(token, lake.reason(token))
@@ -282,7 +282,7 @@ class _Check:
                 ledger.record(self.stores.warm, self.new, self.state.settled)
         return self.found
 
-    def require_owner(self, operation: str) -> _Check:
+    def require_owner(self, operation: str) -> _MarkCheck:
         """Raise NotOwner unless the database owns the stores that were read. Return this check."""
         ownership = self.stores.ownership
         ownership.require(operation, () if self.found else self.holders, self.needs)  # leaves a replaced store empty

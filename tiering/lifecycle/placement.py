@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle.plan.placement import Decision, Outcome, describe, plan_placement
+from tiering.lifecycle.plan.placement import PlacementDecision, PlacementOutcome, describe, plan_placement
 from tiering.lifecycle.survey import survey
 from tiering.model import Dataset, Heat, Residence
 from tiering.stores.ledger import placement as pins
@@ -27,7 +27,7 @@ Survey = tuple[Sequence[Residence], datetime | None]
 
 
 @dataclass(frozen=True, slots=True)
-class Applied:
+class AppliedPlacement:
     """What a placement run recorded.
 
     Attributes:
@@ -36,9 +36,9 @@ class Applied:
         left: the changes that were skipped because another run had changed the same pin meanwhile.
     """
 
-    outcome: Outcome
-    written: tuple[Decision, ...] = ()
-    left: tuple[Decision, ...] = ()
+    outcome: PlacementOutcome
+    written: tuple[PlacementDecision, ...] = ()
+    left: tuple[PlacementDecision, ...] = ()
 
     @property
     def shifts_changed(self) -> int:
@@ -58,7 +58,7 @@ def read_heat(heat: HeatCounters, dataset: str, now: datetime) -> Heat:
 
 def place(
     stores: Stores, heat: HeatCounters, dataset: Dataset, now: datetime, surveyed: Survey | None = None
-) -> Outcome:
+) -> PlacementOutcome:
     """Score a dataset, its units and its symbols. Read-only. Pass `surveyed` to reuse a survey."""
     residences, newest = surveyed or survey(stores, dataset)
     known = read_heat(heat, dataset.name, now)
@@ -66,15 +66,15 @@ def place(
     return plan_placement(dataset, stores.policies.placement, residences, newest, known, recorded, now)
 
 
-def apply(stores: Stores, outcome: Outcome, actor: str) -> Applied:
+def apply(stores: Stores, outcome: PlacementOutcome, actor: str) -> AppliedPlacement:
     """Record the decisions, and an audit entry for each changed date, in one transaction.
 
     Idempotent: a decision replaces only the pin that it was based on.
     """
     if not outcome.changes:
-        return Applied(outcome)
-    written: list[Decision] = []
-    left: list[Decision] = []
+        return AppliedPlacement(outcome)
+    written: list[PlacementDecision] = []
+    left: list[PlacementDecision] = []
     with stores.warm.transaction("record pins of", outcome.dataset) as connection:
         for decision in outcome.changes:
             assert decision.pin is not None
@@ -83,10 +83,10 @@ def apply(stores: Stores, outcome: Outcome, actor: str) -> Applied:
         for decision in written:
             if decision.verb != "renew":
                 audit(connection, actor, decision.verb, outcome.dataset, decision.score.begin, _details(decision))
-    return Applied(outcome, tuple(written), tuple(left))
+    return AppliedPlacement(outcome, tuple(written), tuple(left))
 
 
-def _details(decision: Decision) -> dict[str, object]:
+def _details(decision: PlacementDecision) -> dict[str, object]:
     pin = decision.pin
     assert pin is not None
     return {
@@ -99,7 +99,7 @@ def _details(decision: Decision) -> dict[str, object]:
     }
 
 
-def lines_of(outcome: Outcome) -> dict[datetime | None, tuple[str, ...]]:
+def lines_of(outcome: PlacementOutcome) -> dict[datetime | None, tuple[str, ...]]:
     """Format an outcome's decisions as lines per unit: each term, the total and the consequence."""
     by_unit: dict[datetime | None, tuple[str, ...]] = {None: (f"heat: {outcome.heat}",)}
     for decision in outcome.decisions:

@@ -23,9 +23,9 @@ from tiering.lifecycle import marks, unusual_expiry
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.documents.times import suggest_format
 from tiering.lifecycle.hot_table import find_unmovable
-from tiering.lifecycle.plan.estimates import Estimate, Estimator, Sample, Totals, learn
+from tiering.lifecycle.plan.estimates import MoveEstimate, MoveEstimator, MoveSample, PlanTotals, learn
 from tiering.lifecycle.plan.moves import plan_moves
-from tiering.lifecycle.plan.placement import Pins
+from tiering.lifecycle.plan.placement import ActivePins
 from tiering.lifecycle.row_obstacles import obstacles_of
 from tiering.lifecycle.survey import dataset_named, pins_of, plan_dataset, survey
 from tiering.model import Dataset, Form, Move, Plan, Reason, Receipt, Residence, State, Stay, Transition, Unit
@@ -50,13 +50,13 @@ Progress = Callable[[str, int, int], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Surveyed:
+class SurveyedDataset:
     """A dataset's state and plan at planning time."""
 
     dataset: Dataset
     residences: tuple[Residence, ...]
     newest: datetime | None
-    pins: Pins
+    pins: ActivePins
     plan: Plan
 
     @property
@@ -82,9 +82,9 @@ class EstimatedPlans:
     """
 
     now: datetime
-    surveyed: tuple[Surveyed, ...]
-    estimates: tuple[Estimate, ...]
-    totals: Totals
+    surveyed: tuple[SurveyedDataset, ...]
+    estimates: tuple[MoveEstimate, ...]
+    totals: PlanTotals
     position: int
     survey_seconds: float
 
@@ -95,7 +95,7 @@ class EstimatedPlans:
 
 
 @dataclass(frozen=True, slots=True)
-class Applied:
+class AppliedPlan:
     """The result of applying a plan.
 
     Attributes:
@@ -124,17 +124,17 @@ def make(
     surveyed = []
     for (dataset, residences, newest), pinned in zip(surveys, pins, strict=True):
         plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pinned)
-        surveyed.append(Surveyed(dataset, tuple(residences), newest, pinned, plan))
+        surveyed.append(SurveyedDataset(dataset, tuple(residences), newest, pinned, plan))
     samples = (
-        Sample(p.dataset, Transition(p.transition), p.bytes_before, p.bytes_after, p.stage_seconds) for p in past
+        MoveSample(p.dataset, Transition(p.transition), p.bytes_before, p.bytes_after, p.stage_seconds) for p in past
     )
-    estimator = Estimator(stores.policies.prices, learn(samples), stores.is_one_database)
+    estimator = MoveEstimator(stores.policies.prices, learn(samples), stores.is_one_database)
     estimates = tuple(estimate for entry in surveyed for estimate in _estimates(estimator, entry))
     units = ((entry.dataset, home) for entry in surveyed for home in entry.residences)
     return EstimatedPlans(now, tuple(surveyed), estimates, estimator.total(units, estimates), position, took)
 
 
-def _estimates(estimator: Estimator, surveyed: Surveyed) -> list[Estimate]:
+def _estimates(estimator: MoveEstimator, surveyed: SurveyedDataset) -> list[MoveEstimate]:
     homes = {home.unit.begin: home for home in surveyed.residences}
     reference = surveyed.plan.reference
     return [estimator.estimate(surveyed.dataset, homes[m.unit.begin], m, reference) for m in surveyed.plan.moves]
@@ -191,7 +191,7 @@ def to_document(made: EstimatedPlans, policy_version: str) -> dict[str, Any]:
     return content | {"sha256": _digest(content)}
 
 
-def _move_row(estimate: Estimate, home: Residence) -> dict[str, Any]:
+def _move_row(estimate: MoveEstimate, home: Residence) -> dict[str, Any]:
     move, unit = estimate.move, estimate.move.unit
     estimated = {item.name: getattr(estimate, item.name) for item in fields(estimate) if item.name != "move"}
     return {
@@ -264,7 +264,7 @@ def read(path: Path) -> dict[str, Any]:
 
 def apply(
     stores: Stores, document: Mapping[str, Any], now: datetime, owner: str, progress: Progress | None = None
-) -> Applied:
+) -> AppliedPlan:
     """Run exactly the moves of a saved plan, skipping those that are already finished.
 
     Raises:
@@ -279,7 +279,7 @@ def apply(
     problems: dict[str, str] = {}
     receipts = _run(stores, _begin(stores, open_rows, now, problems), now, owner, problems, progress)
     receipts += _run(stores, _begin_exports(stores, rows, now), now, owner, problems, progress)
-    return Applied(done_before, tuple(receipts), problems)
+    return AppliedPlan(done_before, tuple(receipts), problems)
 
 
 def _begin_exports(stores: Stores, rows: Sequence[dict[str, Any]], now: datetime) -> list[tuple[Move, int]]:

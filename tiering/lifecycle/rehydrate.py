@@ -19,7 +19,7 @@ from tiering.lifecycle import readable
 from tiering.lifecycle.columns import record_layout, recorded_fingerprint
 from tiering.lifecycle.documents import rehydrate as document_copies
 from tiering.lifecycle.lake_file import fetched
-from tiering.lifecycle.plan.rehydrate import RequestedUnit, Verb, plan_rehydration
+from tiering.lifecycle.plan.rehydrate import RehydrationAction, RequestedUnit, plan_rehydration
 from tiering.lifecycle.survey import survey
 from tiering.lifecycle.work import require_equal, retrying
 from tiering.model import Dataset, Form, Span, Tier, Unit
@@ -50,7 +50,7 @@ LOCK_ATTEMPTS = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Rehydrated:
+class RehydrationResult:
     """The result for one unit.
 
     Attributes:
@@ -85,7 +85,7 @@ def preview(stores: Stores, dataset: Dataset, begin: datetime, end: datetime) ->
 
 def rehydrate(
     stores: Stores, dataset: Dataset, begin: datetime, end: datetime, now: datetime, keep_for: Span, actor: str
-) -> list[Rehydrated]:
+) -> list[RehydrationResult]:
     """Create read copies of the cold units in `[begin, end)` that last until `now + keep_for`.
 
     A repeated call extends the existing copies and creates the missing ones.
@@ -96,23 +96,23 @@ def rehydrate(
 
 def rehydrate_unit(
     stores: Stores, dataset: Dataset, request: RequestedUnit, now: datetime, until: datetime, actor: str
-) -> Rehydrated:
+) -> RehydrationResult:
     """Create or extend one unit's read copy, or report that its object is still being restored.
 
     Raises:
         FingerprintMismatch, CorruptCopy: the object does not match the ledger; nothing was changed.
     """
-    if request.verb is Verb.NOTHING:
-        return Rehydrated(request.unit, "as it is", request.text)
+    if request.verb is RehydrationAction.NOTHING:
+        return RehydrationResult(request.unit, "as it is", request.text)
     attempts = retrying(errors.CommitConflict, attempts=LOCK_ATTEMPTS, pause=0.1)
-    done: Rehydrated = attempts(_rehydrate_unit, stores, dataset, request.unit.begin, now, until, actor)
+    done: RehydrationResult = attempts(_rehydrate_unit, stores, dataset, request.unit.begin, now, until, actor)
     log.info("rehydrated unit=%s state=%s rows=%d", done.unit, done.state, done.row_count)
     return done
 
 
 def _rehydrate_unit(
     stores: Stores, dataset: Dataset, begin: datetime, now: datetime, until: datetime, actor: str
-) -> Rehydrated:
+) -> RehydrationResult:
     record = stores.ledger.unit(dataset.name, begin)
     if record is None or record.tier is not Tier.COLD:
         raise errors.CommitConflict("rehydrate", f"{dataset.name} {begin}", "the unit moved meanwhile", "Run it again.")
@@ -121,7 +121,7 @@ def _rehydrate_unit(
         is_there = dataset.form is Form.TABLE or document_copies.has_copy(stores, record.unit)
         kept = extend_copy(connection, record.unit, until) if is_there else None
         if kept is not None:
-            return Rehydrated(record.unit, "extended", row_count=record.row_count, until=kept)
+            return RehydrationResult(record.unit, "extended", row_count=record.row_count, until=kept)
     try:
         # Requests the restore only once, and raises instead of waiting for it.
         readable.require_readable(stores, record, now, speed=RESTORE_SPEED, days=max(1, (until - now).days))
@@ -129,8 +129,8 @@ def _rehydrate_unit(
     except errors.InDeepArchive as exc:
         about = f"{exc.ready_about:%Y-%m-%d %H:%M}Z" if exc.ready_about else "an unknown time"
         text = f"cold, restore requested, ready about {about}"
-        return Rehydrated(record.unit, "waiting", text, ready_about=exc.ready_about)
-    return Rehydrated(copy.unit, "copied", "", copy.row_count, copy.size_bytes, copy.until)
+        return RehydrationResult(record.unit, "waiting", text, ready_about=exc.ready_about)
+    return RehydrationResult(copy.unit, "copied", "", copy.row_count, copy.size_bytes, copy.until)
 
 
 def _copy(

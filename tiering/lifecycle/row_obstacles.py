@@ -10,17 +10,19 @@ from tiering import errors
 from tiering.model import Dataset
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.rows.catalog import moves_by_rows
-from tiering.stores.postgres.rows.obstacles import Obstacle, find_obstacles
+from tiering.stores.postgres.rows.obstacles import TableObstacle, find_obstacles
 
 
-def obstacles_of(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:
+def obstacles_of(connection: Connection, dataset: Dataset) -> Iterator[TableObstacle]:
     """Yield the obstacles of a dataset's own table."""
     if not tables.exists(connection, dataset.table):
-        yield Obstacle(f"there is no table {dataset.table}", f"Correct the dataset {dataset.name} in the policy file.")
+        yield TableObstacle(
+            f"there is no table {dataset.table}", f"Correct the dataset {dataset.name} in the policy file."
+        )
         return
     if dataset.late != "replace" and moves_by_rows(connection, dataset):
         cause = f"`late: {dataset.late}` needs triggers, and none is created on {dataset.table}"
-        yield Obstacle(cause, "Remove the key from the dataset.")
+        yield TableObstacle(cause, "Remove the key from the dataset.")
     key, time = [n for n in dataset.key if n not in dataset.inherited], "" if dataset.parent else dataset.time_column
     children = [child.table for child in dataset.children]
     yield from find_obstacles(connection, dataset.table, time, key, children, dataset.acknowledge)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.plan.grid import Grid
+from tiering.lifecycle.plan.grid import UnitGrid
 from tiering.model import Dataset, Residence, Tier, Transition, Unit
 from tiering.model.table_time import time_of
 from tiering.stores.ledger.records import OPEN_STATES
@@ -36,7 +36,7 @@ def _has_parent_left(dataset: Dataset, unit: Unit) -> sql.Composable:
     return sql.SQL("NOT EXISTS (SELECT FROM {} WHERE {})").format(sealed, times.within(unit, dataset.root))
 
 
-def count_units(connection: Connection, dataset: Dataset, grid: Grid) -> dict[Unit, int]:
+def count_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> dict[Unit, int]:
     """Count the rows that could leave, by unit."""
     table = tables.late_partition(connection, dataset)
     if dataset.parent and not tables.exists(connection, tables.sealed_parent(dataset.root.name)):
@@ -68,7 +68,7 @@ def unsealed_too(
     return [home for _, home in sorted(homes.items())]
 
 
-def _probe(connection: Connection, dataset: Dataset, table: str, grid: Grid) -> Iterator[tuple[Unit, int]]:
+def _probe(connection: Connection, dataset: Dataset, table: str, grid: UnitGrid) -> Iterator[tuple[Unit, int]]:
     """Skip through the index from one unit's end to the next row."""
     execute(connection, "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
     first = sql.SQL("SELECT min({}) FROM {} WHERE ").format(sql.Identifier(dataset.time_column), identifier(table))

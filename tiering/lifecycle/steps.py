@@ -32,7 +32,7 @@ from tiering.lifecycle.effects import CheckedTransitionEffects, TransitionEffect
 from tiering.lifecycle.expire import UnitExpiry
 from tiering.lifecycle.files import FileTransition
 from tiering.lifecycle.plan.marks import LAKE
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.rows.give_back import return_quarantined, takes_rows
 from tiering.lifecycle.survey import dataset_named
 from tiering.lifecycle.tables import hot_to_warm
@@ -40,7 +40,7 @@ from tiering.lifecycle.tables.compress import TableCompression
 from tiering.lifecycle.tables.hot_to_warm import TableHotToWarm
 from tiering.lifecycle.tables.merge import TableMerge
 from tiering.lifecycle.tables.warm_to_cold import TableWarmToCold
-from tiering.lifecycle.work import Work, retrying
+from tiering.lifecycle.work import MoveContext, retrying
 from tiering.model import Form, State, Transition
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, STEPS, MoveRecord
@@ -65,7 +65,12 @@ EFFECTS: dict[tuple[Form, Transition], TransitionEffects] = {
 }
 """What implements each transition for each kind of dataset."""
 
-REACHES = {Step.SEAL: State.SEALED, Step.COPY: State.COPIED, Step.VERIFY: State.VERIFIED, Step.COMMIT: State.COMMITTED}
+REACHES = {
+    MoveStep.SEAL: State.SEALED,
+    MoveStep.COPY: State.COPIED,
+    MoveStep.VERIFY: State.VERIFIED,
+    MoveStep.COMMIT: State.COMMITTED,
+}
 """The state after each step. A check leaves the move SEALED and sets `is_checked` in its details."""
 
 NAMED_MAX = 5
@@ -84,7 +89,7 @@ class StepResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class GroupOutcome:
     """The result of one or more steps for a group of moves, by move id.
 
     Attributes:
@@ -106,10 +111,10 @@ class Outcome:
 class UnitsFailed(ExceptionGroup[Exception]):
     """A step failed for some units of a group. `outcome` also has the results of the others."""
 
-    outcome: Outcome
+    outcome: GroupOutcome
 
     @classmethod
-    def of(cls, outcome: Outcome) -> UnitsFailed:
+    def of(cls, outcome: GroupOutcome) -> UnitsFailed:
         """Build the error from an outcome. The message quotes the first failures, each of which names its unit."""
         listed = "; ".join(str(error)[:400] for error in list(outcome.failed.values())[:NAMED_MAX])
         error = cls(listed, list(outcome.failed.values()))
@@ -118,10 +123,10 @@ class UnitsFailed(ExceptionGroup[Exception]):
 
 
 def run_group(
-    stores: Stores, move_ids: Sequence[int], now: datetime, owner: str, steps: Iterable[Step] = Step
-) -> Outcome:
+    stores: Stores, move_ids: Sequence[int], now: datetime, owner: str, steps: Iterable[MoveStep] = MoveStep
+) -> GroupOutcome:
     """Take a group of moves through the steps. A move that fails, is leased or is quarantined drops out alone."""
-    total = Outcome({}, {}, {})
+    total = GroupOutcome({}, {}, {})
     for step in steps:
         if not move_ids:
             break
@@ -130,7 +135,7 @@ def run_group(
         except UnitsFailed as exc:
             outcome = exc.outcome
         earlier = {move_id: result for move_id, result in total.done.items() if move_id not in move_ids}
-        total = Outcome(
+        total = GroupOutcome(
             {**earlier, **outcome.done}, {**total.leased, **outcome.leased}, {**total.failed, **outcome.failed}
         )
         move_ids = outcome.remaining
@@ -139,12 +144,12 @@ def run_group(
 
 def run_step(
     stores: Stores,
-    step: Step,
+    step: MoveStep,
     move_ids: Sequence[int],
     now: datetime,
     owner: str,
     on_quarantine: Callable[[CheckpointReport], None] | None = None,
-) -> Outcome:
+) -> GroupOutcome:
     """Run one step for each move in turn. Leasing, reading the columns and recording timings happen once for all.
 
     `on_quarantine` receives the report of each unit that fails its checkpoint.
@@ -160,22 +165,22 @@ def run_step(
     leased: dict[int, errors.LeaseHeld] = {}
     failed: dict[int, Exception] = {}
 
-    def work_of(record: MoveRecord) -> Work:
+    def work_of(record: MoveRecord) -> MoveContext:
         dataset = dataset_named(stores, record.unit.dataset)
         checked(dataset)
-        return Work(stores, dataset, record, now, owner, layout)
+        return MoveContext(stores, dataset, record, now, owner, layout)
 
     guard_before_effects, guard_after_commits = _restore_guard(stores, step), _restore_guard(stores, step)
     with stores.ledger.leases(move_ids, owner) as leases:
         for move_id in move_ids:
             with _collecting(move_id, leased, failed):
                 work = work_of(_require_runnable(leases[move_id]))
-                needs = _needs(work) if step is Step.COMMIT or work.dataset.form is Form.DOCUMENTS else frozenset()
-                writes_mark = step is Step.COMMIT and work.record.state is State.VERIFIED and bool(needs)
+                needs = _needs(work) if step is MoveStep.COMMIT or work.dataset.form is Form.DOCUMENTS else frozenset()
+                writes_mark = step is MoveStep.COMMIT and work.record.state is State.VERIFIED and bool(needs)
                 guard_before_effects(needs, writes_mark)
-                done[move_id] = _check(work) if step is Step.CHECK else _advance(work, step)
+                done[move_id] = _check(work) if step is MoveStep.CHECK else _advance(work, step)
         for move_id, result in list(done.items()):
-            if step is Step.COMMIT and result.record.state is State.COMMITTED:
+            if step is MoveStep.COMMIT and result.record.state is State.COMMITTED:
                 with _collecting(move_id, leased, failed):
                     guard_after_commits(_needs(work_of(result.record)), True)
                     retire_source(work_of(result.record))
@@ -185,7 +190,7 @@ def run_step(
     for result in done.values():
         if on_quarantine and result.report and result.record.state is State.QUARANTINED:
             on_quarantine(result.report)
-    outcome = Outcome(done, leased, failed)
+    outcome = GroupOutcome(done, leased, failed)
     if failed:
         raise UnitsFailed.of(outcome)
     return outcome
@@ -204,12 +209,12 @@ def _collecting(move_id: int, leased: dict[int, errors.LeaseHeld], failed: dict[
         failed[move_id] = exc
 
 
-def _restore_guard(stores: Stores, step: Step) -> Callable[[frozenset[str], bool], None]:
+def _restore_guard(stores: Stores, step: MoveStep) -> Callable[[frozenset[str], bool], None]:
     """Return a function that checks the marks, and optionally advances them, once for all moves with equal needs."""
     return functools.cache(lambda needs, advances: marks.guard_move(stores, step, needs, advances=advances))
 
 
-def _needs(work: Work) -> frozenset[str]:
+def _needs(work: MoveContext) -> frozenset[str]:
     """Name the stores outside the ledger's database that a move changes. Any other store may be down meanwhile."""
     record = work.record
     if record.transition is Transition.ARCHIVE or work.dataset.form is Form.FILES:
@@ -233,11 +238,11 @@ def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) ->
     return lease
 
 
-def _effects_of(work: Work) -> TransitionEffects:
+def _effects_of(work: MoveContext) -> TransitionEffects:
     return EFFECTS[work.dataset.form, work.record.transition]
 
 
-def _check(work: Work) -> StepResult:
+def _check(work: MoveContext) -> StepResult:
     """Run the checkpoint of a sealed move, and quarantine the move if it fails."""
     record = work.record
     if record.state is not State.SEALED or record.details.is_checked:
@@ -275,14 +280,14 @@ def _without_samples(report: CheckpointReport) -> CheckpointReport:
     return replace(report, failures=tuple(replace(one, samples=()) for one in report.failures), validation=None)
 
 
-def _require_suite(work: Work) -> None:
+def _require_suite(work: MoveContext) -> None:
     """Raise PolicyError if the dataset's suite cannot run. That is no reason to seal or quarantine a unit."""
     is_warm = work.dataset.form is Form.TABLE and work.record.transition is Transition.WARM_TO_COLD
     found, server = (work.stored_columns(), work.stores.warm) if is_warm else (work.columns(), work.stores.hot)
     require_runnable(work.dataset, found, server)
 
 
-def _advance(work: Work, step: Step) -> StepResult:
+def _advance(work: MoveContext, step: MoveStep) -> StepResult:
     """Perform a step's effect, which advances the move to the step's state.
 
     Raises:
@@ -299,19 +304,19 @@ def _advance(work: Work, step: Step) -> StepResult:
         )
     effects = _effects_of(work)
     has_checkpoint = isinstance(effects, CheckedTransitionEffects)
-    if step is Step.COPY and has_checkpoint and not record.details.is_checked:
+    if step is MoveStep.COPY and has_checkpoint and not record.details.is_checked:
         raise errors.PermanentError("copy", str(record), "not checked yet", "Run the checkpoint first.")
-    if step is Step.SEAL and work.dataset.form is Form.DOCUMENTS:
+    if step is MoveStep.SEAL and work.dataset.form is Form.DOCUMENTS:
         _retire_earlier_sources(work)
     began = time.perf_counter()
     try:
-        if step is Step.SEAL and has_checkpoint:
+        if step is MoveStep.SEAL and has_checkpoint:
             _require_suite(work)
         by_step = {
-            Step.SEAL: effects.seal,
-            Step.COPY: effects.copy,
-            Step.VERIFY: effects.verify,
-            Step.COMMIT: effects.commit,
+            MoveStep.SEAL: effects.seal,
+            MoveStep.COPY: effects.copy,
+            MoveStep.VERIFY: effects.verify,
+            MoveStep.COMMIT: effects.commit,
         }
         done = _retry_conflicts(by_step[step], work)
     except errors.IncompatibleColumns as exc:
@@ -328,7 +333,12 @@ def _advance(work: Work, step: Step) -> StepResult:
 
 
 def _quarantine(
-    work: Work, problem: str, resume_at: State, *, is_unequal: bool = False, report: CheckpointReport | None = None
+    work: MoveContext,
+    problem: str,
+    resume_at: State,
+    *,
+    is_unequal: bool = False,
+    report: CheckpointReport | None = None,
 ) -> MoveRecord:
     """Stop a move until an operator releases it; it then continues from `resume_at`. `report` is its failed check.
 
@@ -351,7 +361,7 @@ def _quarantine(
     return return_quarantined(work.at(record)) if returns_rows else record
 
 
-def retire_source(work: Work) -> None:
+def retire_source(work: MoveContext) -> None:
     """Hide a committed move's source from readers. If a reader's lock prevents this, the next run does it.
 
     The caller has advanced the high-water marks since the commit.
@@ -363,7 +373,7 @@ def retire_source(work: Work) -> None:
         _retry_conflicts(retire, work)
 
 
-def _retire_earlier_sources(work: Work) -> None:
+def _retire_earlier_sources(work: MoveContext) -> None:
     """Finish retiring the sources of the unit's earlier moves, whichever run committed them.
 
     Retiring removes the documents that equal a move's copy, so it must happen while readers still use that copy.
@@ -375,7 +385,7 @@ def _retire_earlier_sources(work: Work) -> None:
     for earlier in ledger.moves(work.dataset.name, [State.COMMITTED], work.unit.begin):
         if earlier.details.has_unretired_source:
             with ledger.lease(earlier.move_id, work.owner) as record:
-                marks.guard_move(work.stores, Step.SEAL, _needs(work.at(record)), advances=True)
+                marks.guard_move(work.stores, MoveStep.SEAL, _needs(work.at(record)), advances=True)
                 retire_source(work.at(record))
             if ledger.move(earlier.move_id).details.has_unretired_source:
                 raise errors.CommitConflict("seal", str(work.record), f"the source of {earlier} is not retired yet")

@@ -18,7 +18,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle import lake_file, readable
 from tiering.lifecycle.columns import aligner, read_layout, warm_columns
-from tiering.lifecycle.plan.grid import Bounds, Grid
+from tiering.lifecycle.plan.grid import Bounds, UnitGrid
 from tiering.lifecycle.work import retrying
 from tiering.model import Column, Dataset, Kind, Tier
 from tiering.stores.arrow.times import times_of
@@ -87,7 +87,7 @@ def find_stored(
     if tables.partitions(connection, dataset, sealed):
         keep(aligner(connection, sealed, columns)(identifier(sealed)))
     records = _homes(stores, dataset)
-    ranges = _ranges(connection, dataset, given, Grid.of(dataset.unit, records))
+    ranges = _ranges(connection, dataset, given, UnitGrid.of(dataset.unit, records))
     wanted = [records[bounds] for bounds in ranges if bounds in records]
     left_out = [] if now else [record for record in wanted if readable.is_out_of_lake(record)]
     wanted = [record for record in wanted if record not in left_out]
@@ -118,7 +118,7 @@ def _homes(stores: Stores, dataset: Dataset, begin: datetime | None = None) -> d
     return {(r.unit.begin, r.unit.end): copies.get(r.unit, r) for r in records if r.tier is not Tier.EXPIRED}
 
 
-def _ranges(connection: Connection, dataset: Dataset, given: str, grid: Grid) -> dict[Bounds, Bounds]:
+def _ranges(connection: Connection, dataset: Dataset, given: str, grid: UnitGrid) -> dict[Bounds, Bounds]:
     """Return the first and the last time of the given rows in each unit."""
     time = sql.Identifier(dataset.time_column)
     select = sql.SQL("SELECT min({0}), max({0}) FROM {1} WHERE {2} GROUP BY {3} ORDER BY 1").format(

@@ -17,9 +17,9 @@ from tiering import errors
 from tiering.lifecycle import files
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents import places
-from tiering.lifecycle.plan.grid import Grid, overlapping
+from tiering.lifecycle.plan.grid import UnitGrid, overlapping
 from tiering.lifecycle.plan.moves import plan_moves
-from tiering.lifecycle.plan.placement import Pins, collect
+from tiering.lifecycle.plan.placement import ActivePins, collect
 from tiering.lifecycle.row_survey import count_units, unsealed_too
 from tiering.model import Dataset, Form, Plan, Residence, State, Tier, Transition, Unit
 from tiering.policy.spans import overlaps
@@ -160,18 +160,18 @@ def survey_hot_table(
     return unsealed_too(stores, dataset, hot, waiting) if is_by_rows else hot, waiting, newest
 
 
-def read_grid(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition] | None = None) -> Grid:
+def read_grid(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition] | None = None) -> UnitGrid:
     """Read the bounds of a dataset's units. `parts` are its hot and sealed partitions, if already listed."""
     if parts is None and dataset.form is Form.TABLE:
         with stores.hot.transaction("survey", dataset.name) as connection:
             parts = tables.hot_and_sealed(connection, dataset)
     # Hot first, ledger second: a unit that leaves the hot tier in between is found in the ledger.
     moved = stores.ledger.bounds(dataset.name)
-    grid = Grid.of(dataset.unit, moved, [(p.begin, p.end) for p in parts or () if p.begin and p.end])
+    grid = UnitGrid.of(dataset.unit, moved, [(p.begin, p.end) for p in parts or () if p.begin and p.end])
     return replace(grid, fills_gaps=bool(dataset.table))
 
 
-def late_units(connection: Connection, dataset: Dataset, grid: Grid) -> list[tuple[Unit, int]]:
+def late_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> list[tuple[Unit, int]]:
     """Count the rows of the late partition by the unit they belong to, oldest first."""
     counts: dict[tuple[datetime, datetime], int] = {}
     for instant, count in tables.late_counts(connection, dataset, grid.odd_edges):
@@ -246,6 +246,6 @@ def plan_dataset(
     return plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins_of(stores, dataset, now))
 
 
-def pins_of(stores: Stores, dataset: Dataset, now: datetime) -> Pins:
+def pins_of(stores: Stores, dataset: Dataset, now: datetime) -> ActivePins:
     """Read the dataset's placement pins that are in force at `now`."""
     return collect(list_pins(stores.warm, dataset.name), stores.policies.placement, now)

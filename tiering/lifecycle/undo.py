@@ -20,10 +20,10 @@ from tiering.lifecycle.columns import record_layout
 from tiering.lifecycle.documents import rehydrate
 from tiering.lifecycle.documents import undo as documents
 from tiering.lifecycle.plan.storage_class import known_class, tier_of
-from tiering.lifecycle.plan.undo import Return, plan_rescue, plan_undo
+from tiering.lifecycle.plan.undo import UndoPlan, plan_rescue, plan_undo
 from tiering.lifecycle.readable import is_out_of_lake
 from tiering.lifecycle.tables import undo as tables
-from tiering.lifecycle.work import Work, retrying
+from tiering.lifecycle.work import MoveContext, retrying
 from tiering.model import Dataset, Form, StorageClass, Tier, Transition, Unit
 from tiering.policy.spans import add
 from tiering.stores.lake.compact import change_files, list_compacted
@@ -43,10 +43,10 @@ _retry_conflicts = retrying(errors.CommitConflict, attempts=8, pause=0.05)
 
 
 @dataclass(frozen=True, slots=True)
-class Returned:
+class UndoResult:
     """The result of an undo: the rows of the unit's copy, and the late rows that were given back."""
 
-    way: Return
+    way: UndoPlan
     row_count: int
     late_count: int
 
@@ -58,7 +58,7 @@ class Returned:
 
 def return_to_superseded(
     stores: Stores, dataset: Dataset, begin: datetime, now: datetime, actor: str
-) -> Returned | None:
+) -> UndoResult | None:
     """Put a unit whose present copy is missing back on its superseded copies, without reading the missing one.
 
     An open move of the unit is cancelled. If the Iceberg table's metadata is missing too, the table is left as it is.
@@ -82,7 +82,7 @@ def return_unit(
     *,
     is_missing: bool = False,
     latest_id: int | None = None,
-) -> Returned | None:
+) -> UndoResult | None:
     """Undo a unit's last move, and cancel its open one. None if there is no usable copy. Can be killed at any time.
 
     With `latest_id`, nothing is undone unless that is still the unit's last move.
@@ -98,7 +98,7 @@ def return_unit(
     if dataset.form is Form.TABLE:
         read_layout(dataset)  # before the transaction, whose locks would block its queries
 
-    def attempt() -> Returned | None:
+    def attempt() -> UndoResult | None:
         with stores.warm.transaction("undo", known.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             items = ledger.lock_unit(connection, known.unit)
             open_id = ledger.block_moves(connection, known.unit, "undo")
@@ -111,14 +111,14 @@ def return_unit(
             if is_missing and _is_outdated(stores, dataset, way, now):
                 return None
             ledger.take_leases(connection, known.unit, [*filter(None, [open_id]), *(m.move_id for m in way.moves)])
-            undo = _Undo(Work(stores, dataset, way.move, now, actor, read_layout), connection, way)
+            undo = _UnitUndo(MoveContext(stores, dataset, way.move, now, actor, read_layout), connection, way)
             return undo.run(moves, items, open_id, reason)
 
-    done: Returned | None = _retry_conflicts(attempt)
+    done: UndoResult | None = _retry_conflicts(attempt)
     return done
 
 
-def _is_outdated(stores: Stores, dataset: Dataset, way: Return, now: datetime) -> bool:
+def _is_outdated(stores: Stores, dataset: Dataset, way: UndoPlan, now: datetime) -> bool:
     """Return whether a rescue needs an object that is kept only for restores, and that lacks later changes."""
     if way.copy is None or way.copy.store != "lake" or add(way.copy.trashed_at, stores.policies.undo_window) > now:
         return False
@@ -165,16 +165,16 @@ def _written_copy(move: MoveRecord) -> SupersededCopy:
 
 
 @dataclass(frozen=True, slots=True)
-class _Undo:
+class _UnitUndo:
     """One unit's undo, inside the ledger's transaction."""
 
-    work: Work
+    work: MoveContext
     connection: Connection
-    way: Return
+    way: UndoPlan
 
     def run(
         self, moves: Sequence[MoveRecord], items: Sequence[TrashRecord], open_id: int | None, reason: str
-    ) -> Returned:
+    ) -> UndoResult:
         """Bring the copies back and record the result."""
         work, connection, way = self.work, self.connection, self.way
         cancelled = [move for move in moves if move.move_id == open_id]
@@ -195,7 +195,7 @@ class _Undo:
         details = {"reason": reason, "moves": undone, "from": way.present.tier, "to": way.tier, "rows": rows}
         details |= {"late_rows": late_count, "generation": unit.generation}
         audit(connection, work.owner, "undo", unit.dataset, unit.begin, details)
-        return Returned(way, rows, late_count)
+        return UndoResult(way, rows, late_count)
 
     def _files(self, unit: Unit) -> UnitRecord | None:
         """Keep the objects of an expired unit, which are all still in place. A unit in STANDARD has no record."""

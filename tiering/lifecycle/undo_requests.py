@@ -14,8 +14,8 @@ from tiering.lifecycle import install, marks
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.plan.moves import plan_moves
-from tiering.lifecycle.plan.placement import Pins
-from tiering.lifecycle.plan.undo import Return, plan_undo
+from tiering.lifecycle.plan.placement import ActivePins
+from tiering.lifecycle.plan.undo import UndoPlan, plan_undo
 from tiering.lifecycle.survey import pins_of, survey
 from tiering.lifecycle.undo import return_unit
 from tiering.model import Dataset, Residence, Tier, Transition, Unit
@@ -28,7 +28,7 @@ from tiering.stores.opening import Stores
 
 
 @dataclass(frozen=True, slots=True)
-class Undoable:
+class UndoableMove:
     """A move that can be undone, or that was.
 
     Attributes:
@@ -57,7 +57,7 @@ class Undoable:
     delete: int | None = None
 
 
-def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None) -> list[Undoable]:
+def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None) -> list[UndoableMove]:
     """List the units of a dataset, or the one that starts at `begin`, whose last move can be undone. Read-only."""
     require_definition(stores, dataset)
     trash: dict[datetime, list[TrashRecord]] = defaultdict(list)
@@ -77,24 +77,24 @@ def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: dateti
         return []
     homes, newest = survey(stores, dataset)
     held, pins = {home.unit.begin for home in homes if home.hold}, pins_of(stores, dataset, now)
-    policy = _Policy(dataset, now, newest, pins)
+    policy = _PlannerInputs(dataset, now, newest, pins)
     return [_describe(stores, policy, way, way.present.unit.begin in held) for way in ways]
 
 
 @dataclass(frozen=True, slots=True)
-class _Policy:
+class _PlannerInputs:
     """What the planner needs in order to say what it will do with a unit."""
 
     dataset: Dataset
     now: datetime
     newest: datetime | None
-    pins: Pins
+    pins: ActivePins
 
     def expires(self, unit: Unit) -> bool:
         retention = self.dataset.policy.retention
         return bool(retention and self.newest and unit.end <= subtract(min(self.now, self.newest), retention))
 
-    def repeats(self, way: Return) -> bool:
+    def repeats(self, way: UndoPlan) -> bool:
         transition = way.move.transition
         is_merge, is_compressed = transition is Transition.MERGE, transition is not Transition.COMPRESS
         home = Residence(way.present.unit, way.tier, "", is_compressed, late_count=int(is_merge), hold="not expired")
@@ -102,7 +102,7 @@ class _Policy:
         return bool(plan_moves(dataset, [home], self.newest, self.now, [transition], self.pins).moves)
 
 
-def _describe(stores: Stores, policy: _Policy, way: Return, is_held: bool) -> Undoable:
+def _describe(stores: Stores, policy: _PlannerInputs, way: UndoPlan, is_held: bool) -> UndoableMove:
     unit, move = way.present.unit, way.move
     ends = (add(item.trashed_at, stores.policies.undo_window) for item in way.items)
     until = min(max(end, item.keep_until or end) for end, item in zip(ends, way.items, strict=True))
@@ -120,7 +120,7 @@ def _describe(stores: Stores, policy: _Policy, way: Return, is_held: bool) -> Un
     elif move.transition is not Transition.EXPIRE and policy.repeats(way):
         warning = f"the next {move.transition} run moves it again; change the policy file or pause that deployment"
     moved_at = max(item.trashed_at for item in way.items)
-    return Undoable(
+    return UndoableMove(
         unit.name, unit.begin, way.moves[0].move_id, move.transition, moved_at, way.present.tier, way.tier,
         move.row_count, None if is_held else until, refusal=refusal, warning=warning,
     )  # fmt: skip
@@ -140,12 +140,12 @@ def why_not(stores: Stores, unit: Unit) -> errors.NotFound:
 def undo(
     stores: Stores,
     dataset: Dataset,
-    wanted: Sequence[Undoable],
+    wanted: Sequence[UndoableMove],
     now: datetime,
     actor: str,
     reason: str,
     progress: Callable[[str], None] = lambda _: None,
-) -> list[Undoable]:
+) -> list[UndoableMove]:
     """Undo listed moves, and return them with their results. A unit that fails gets a `refusal`; the others go on.
 
     Raises:
@@ -168,7 +168,9 @@ def undo(
     return results
 
 
-def _undo_one(stores: Stores, dataset: Dataset, one: Undoable, now: datetime, actor: str, reason: str) -> Undoable:
+def _undo_one(
+    stores: Stores, dataset: Dataset, one: UndoableMove, now: datetime, actor: str, reason: str
+) -> UndoableMove:
     try:
         done = return_unit(stores, dataset, one.begin, now, actor, reason, latest_id=one.move_id)
     except (errors.NotReconciled, errors.NotOwner):
@@ -204,7 +206,7 @@ def cancel_expiries(stores: Stores, dataset: Dataset, now: datetime, actor: str,
     if not moves:
         return 0
     homes, newest = survey(stores, dataset)
-    policy = _Policy(dataset, now, newest, pins_of(stores, dataset, now))
+    policy = _PlannerInputs(dataset, now, newest, pins_of(stores, dataset, now))
     living = {home.unit.begin for home in homes if home.tier is not Tier.EXPIRED}
     moves = [move for move in moves if move.unit.begin in living and not policy.expires(move.unit)]
     for move in moves:

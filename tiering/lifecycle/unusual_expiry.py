@@ -11,7 +11,15 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.plan.expiry import SHARE_MAX, Expiry, Retention, arrived_overdue, excesses, follow, share_of
+from tiering.lifecycle.plan.expiry import (
+    SHARE_MAX,
+    ExpiryRun,
+    RecordedRetention,
+    arrived_overdue,
+    excesses,
+    follow,
+    share_of,
+)
 from tiering.lifecycle.stores import expiries
 from tiering.lifecycle.survey import dataset_named, survey
 from tiering.model import Dataset, Form, Move, Plan, Tier, Transition
@@ -30,7 +38,7 @@ def note_retention(stores: Stores, dataset: Dataset) -> None:
         _followed(connection, dataset, server_time(connection))
 
 
-def _followed(connection: Connection, dataset: Dataset, server_now: datetime) -> Retention:
+def _followed(connection: Connection, dataset: Dataset, server_now: datetime) -> RecordedRetention:
     before = expiries.read_retention(connection, dataset.name)
     known = follow(before, dataset.policy.retention, server_now - UNUSUAL_KEEP)
     if known != before:
@@ -56,7 +64,7 @@ def review(stores: Stores, plan: Plan) -> None:
         if known.usual != current and any(due_until is None or move.unit.end > due_until for move in moves):
             why = f"its retention was shortened from {known.usual or 'unlimited'} to {current}"
             if known.shorter != current:
-                expiries.put_retention(connection, dataset.name, Retention(known.usual, current, server_now))
+                expiries.put_retention(connection, dataset.name, RecordedRetention(known.usual, current, server_now))
         until = server_now + UNUSUAL_KEEP
         expiries.note_open(connection, dataset.name, MoveDetails(expired_at=at))
         if why:
@@ -96,12 +104,12 @@ def _large_share(
     """Return since when the expiries, including these, have taken an unusual share, and say so; or `at` and ""."""
     whole = {move.unit.begin: move.row_count for move in moves}
     earlier = [one for one in expiries.recent(connection, dataset.name, at - 2 * UNUSUAL_KEEP) if one.at <= at]
-    taken = next(excesses([*earlier, Expiry(at, len(whole), sum(whole.values()))], dataset.unit, UNUSUAL_KEEP), None)
+    taken = next(excesses([*earlier, ExpiryRun(at, len(whole), sum(whole.values()))], dataset.unit, UNUSUAL_KEEP), None)
     if taken is None:
         return at, ""
     homes = [home for home in survey(stores, dataset)[0] if home.tier is not Tier.EXPIRED]
     left = [home.row_count for home in homes if home.unit.begin not in whole]
-    share = share_of(taken, Expiry(at, len(left), sum(left)))
+    share = share_of(taken, ExpiryRun(at, len(left), sum(left)))
     if share <= SHARE_MAX:
         return at, ""
     since = f" since {taken.at:%Y-%m-%d}" if taken.at < at else ""
@@ -124,7 +132,7 @@ def warning(stores: Stores, move_ids: Sequence[int]) -> str:
 def accept(stores: Stores, dataset: Dataset, actor: str) -> int:
     """Confirm the dataset's expiries and retention, so that the undo window alone applies. Return how many units."""
     with stores.warm.transaction("accept the expiry of", dataset.name) as connection:
-        expiries.put_retention(connection, dataset.name, Retention(dataset.policy.retention))
+        expiries.put_retention(connection, dataset.name, RecordedRetention(dataset.policy.retention))
         count = expiries.accept(connection, dataset.name)
         details = {"units": count, "retention": dataset.policy.retention}
         audit(connection, actor, "accept-expiry", dataset.name, None, details)

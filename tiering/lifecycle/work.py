@@ -1,4 +1,4 @@
-"""`Work`, the context that every step of a move receives, and the helpers that transitions share."""
+"""`MoveContext`, the context that every step of a move receives, and the helpers that transitions share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait
 
 from tiering import errors
 from tiering.lifecycle import columns
-from tiering.lifecycle.columns import Layout
+from tiering.lifecycle.columns import ColumnLayout
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, State, Tier, Transition, Unit
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.ledger import units as ledger
@@ -38,14 +38,14 @@ def made_at(state: State) -> MoveDetails:
     return MoveDetails(is_copied_at_check=state is State.SEALED or None)
 
 
-def copied_at_check(work: Work) -> MoveRecord | None:
+def copied_at_check(work: MoveContext) -> MoveRecord | None:
     """Advance the move to COPIED if its check step made the copy. Return None if a copy is still needed."""
     if not work.record.details.is_copied_at_check:
         return None
     return work.advance_and_commit(State.COPIED, details=MoveDetails(is_copied_at_check=None))
 
 
-def require_no_hold(work: Work, connection: Connection, operation: str = "expire") -> None:
+def require_no_hold(work: MoveContext, connection: Connection, operation: str = "expire") -> None:
     """Raise HeldError if the unit is under legal hold. A new hold waits until this transaction ends."""
     reason = held(connection, work.unit)
     if reason:
@@ -55,7 +55,7 @@ def require_no_hold(work: Work, connection: Connection, operation: str = "expire
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
+class MoveContext:
     """The context of one step: the leased move, its dataset, the stores and the run's `now`.
 
     Attributes:
@@ -67,7 +67,7 @@ class Work:
     record: MoveRecord
     now: datetime
     owner: str
-    read_layout: Callable[[Dataset], Layout] | None = None
+    read_layout: Callable[[Dataset], ColumnLayout] | None = None
 
     @property
     def unit(self) -> Unit:
@@ -100,7 +100,7 @@ class Work:
         with self.stores.hot.transaction("inspect", self.dataset.table) as connection:
             return moves_by_rows(connection, self.dataset)
 
-    def at(self, record: MoveRecord) -> Work:
+    def at(self, record: MoveRecord) -> MoveContext:
         """Return this context with an updated move record."""
         return replace(self, record=record)
 
@@ -143,7 +143,7 @@ class Work:
         """Return the columns of the warm and cold copies, including those dropped from the hot table."""
         return self._layout().stored
 
-    def _layout(self) -> Layout:
+    def _layout(self) -> ColumnLayout:
         if self.read_layout:
             return self.read_layout(self.dataset)
         return columns.record_layout(self.stores, self.dataset, self.owner)

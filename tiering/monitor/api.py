@@ -23,7 +23,7 @@ from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import vault_of
 from tiering.context import load_policies
 from tiering.gateway.status import collect_gateway
-from tiering.gateway.stores.server import Server as GatewayServer
+from tiering.gateway.stores.server import UpstreamServer as GatewayServer
 from tiering.model.backup import StoreName
 from tiering.model.watched import Sample, Series
 from tiering.monitor.backups import collect_archive_gaps, collect_overdue_backups
@@ -36,12 +36,12 @@ from tiering.monitor.data import (
 )
 from tiering.monitor.docs import DataDocs
 from tiering.monitor.outbox import MESSAGES_MAX, Outbox
-from tiering.monitor.pages.site import Site
-from tiering.monitor.pages.sources import Sources
+from tiering.monitor.pages.site import MonitorSite
+from tiering.monitor.pages.sources import PageSources
 from tiering.monitor.plan import alerts, notices
-from tiering.monitor.plan.replicas import Replicas
-from tiering.monitor.plan.state import State
-from tiering.monitor.polling import ANSWER_SECONDS, Poller, Target
+from tiering.monitor.plan.replicas import ReplicaTracker
+from tiering.monitor.plan.state import MonitorState
+from tiering.monitor.polling import ANSWER_SECONDS, PolledStore, Poller
 from tiering.monitor.runs import RunCollector
 from tiering.monitor.stores.collectors import (
     BucketCollector,
@@ -51,7 +51,7 @@ from tiering.monitor.stores.collectors import (
     collect_postgres,
 )
 from tiering.monitor.stores.silences import list_silences
-from tiering.monitor.web import Server
+from tiering.monitor.web import MonitorServer
 from tiering.originals.stores.ledger import has_trimmed
 from tiering.prefect_api import ui_address
 from tiering.recovery.evidence import newest_passed, signers_of
@@ -75,17 +75,17 @@ Check = tuple[str, Collector, int]
 
 
 @contextmanager
-def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Target]]:
+def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[PolledStore]]:
     """Open a target for every configured store, and close the connections on exit."""
     policies, has_backups = load_policies(settings.policies), bool(backed_up_stores(settings))
     collectors: dict[str, Collector] = {}
     with ExitStack() as until_end:
         for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
             database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
-            collectors[name] = partial(collect_postgres, database, name, Replicas(name))
+            collectors[name] = partial(collect_postgres, database, name, ReplicaTracker(name))
         for source, url in sources_of(settings, StoreName.MONGODB).items():
             server = until_end.enter_context(MongoServer(url, name := f"mongodb/{source}", TIMEOUT_SECONDS))
-            collectors[name] = partial(collect_mongo, server, name, Replicas(name))
+            collectors[name] = partial(collect_mongo, server, name, ReplicaTracker(name))
         if settings.redis_url is not None:
             collectors["redis"] = until_end.enter_context(closing(RedisCollector(settings.redis_url, TIMEOUT_SECONDS)))
         stores = until_end.enter_context(open_stores(settings, policies))
@@ -95,7 +95,7 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Targ
             collectors["backups"] = BucketCollector(backup_objects(settings), "backups")
         directories += [settings.backup_dir / INCOMING] if settings.backup_dir else []
         collectors["disks"] = partial(collect_disks, directories)
-        targets = [Target(name, collect, every_seconds) for name, collect in collectors.items()]
+        targets = [PolledStore(name, collect, every_seconds) for name, collect in collectors.items()]
         checks: list[Check] = [
             ("the datasets", partial(_collect_data, settings, stores), DATA_POLLS),
             ("the ledger", partial(collect_quarantines, stores), MINUTE_POLLS),
@@ -107,14 +107,14 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Targ
         targets += _targets_of(checks, every_seconds)
         if settings.platform_url is not None:
             behind = until_end.enter_context(closing(GatewayServer(settings.platform_url, "tiering monitor")))
-            targets.append(Target("gateway", partial(_collect_gateway, settings, stores, behind), every_seconds))
+            targets.append(PolledStore("gateway", partial(_collect_gateway, settings, stores, behind), every_seconds))
         if collect_lag := open_lag_collector(settings, until_end):
-            targets.append(Target("regions", collect_lag, MINUTE_POLLS * every_seconds))
+            targets.append(PolledStore("regions", collect_lag, MINUTE_POLLS * every_seconds))
         yield targets
 
 
 @contextmanager
-def open_job_targets(settings: Settings, every_seconds: float) -> Iterator[list[Target]]:
+def open_job_targets(settings: Settings, every_seconds: float) -> Iterator[list[PolledStore]]:
     """Open the targets for scheduled work: the backups, their archives and, if there is a server, Prefect's runs."""
     checks: list[Check] = []
     if backed_up_stores(settings) and settings.backup_key:
@@ -125,13 +125,13 @@ def open_job_targets(settings: Settings, every_seconds: float) -> Iterator[list[
     with ExitStack() as until_end:
         if server := load_prefect_server():
             until_end.callback(server.close)
-            targets.append(Target("prefect", RunCollector(server), MINUTE_POLLS * every_seconds))
+            targets.append(PolledStore("prefect", RunCollector(server), MINUTE_POLLS * every_seconds))
         yield targets
 
 
-def _targets_of(checks: list[Check], every_seconds: float) -> list[Target]:
+def _targets_of(checks: list[Check], every_seconds: float) -> list[PolledStore]:
     return [
-        Target(f"check of {subject}", collect, polls * every_seconds, is_server=False)
+        PolledStore(f"check of {subject}", collect, polls * every_seconds, is_server=False)
         for subject, collect, polls in checks
     ]
 
@@ -198,8 +198,10 @@ class Monitor(Service):
             self.open_poller(POLL_SECONDS) as poller,
             open_stores(settings, load_policies(settings.policies)) as stores,
         ):
-            site = Site(poller, Sources(settings, stores), _prefect_url(), delivery_problems=self._outbox.problems)
-            with Server(self._listen, poller, settings.monitor_login, docs, site) as server:
+            site = MonitorSite(
+                poller, PageSources(settings, stores), _prefect_url(), delivery_problems=self._outbox.problems
+            )
+            with MonitorServer(self._listen, poller, settings.monitor_login, docs, site) as server:
                 host, port = server.server_address[:2]
                 threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
                 self._report(f"watching the stores; http://{str(host)}:{port}")
@@ -239,7 +241,7 @@ class Monitor(Service):
         while self._events:
             self._also(*self._events.popleft())
 
-    def _notify(self, notification: notices.Notification, state: State) -> None:
+    def _notify(self, notification: notices.Notification, state: MonitorState) -> None:
         title, body = notices.format_notification(notification, state.alerts, state.details)
         self._report(f"{title}: {body}")
         if self._has_alerts:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 from tiering.backup import api
-from tiering.backup.catalogue import Catalogue, Listed, began_at
+from tiering.backup.catalogue import Catalogue, ListedBackup, began_at
 from tiering.backup.sources import sources_of, sources_to_back_up
 from tiering.model.backup import BackupState
 from tiering.model.watched import Sample, Series
@@ -48,7 +48,7 @@ def collect_archive_gaps(settings: Settings, catalogue: Catalogue) -> Sample:
     return Sample(values, details=details)
 
 
-def _is_usable(listed: Listed) -> bool:
+def _is_usable(listed: ListedBackup) -> bool:
     """As in the catalogue, a failed check counts until a later test restore succeeds."""
     verdicts = [record.state for record in listed.records if record.state is not BackupState.VERIFIED]
     return listed.exists and verdicts[-1:] != [BackupState.FAILED]

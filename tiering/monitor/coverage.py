@@ -14,7 +14,7 @@ from tiering.backup.location import shared_disk
 from tiering.backup.sources import sources_to_back_up
 from tiering.model.backup import StoreStrategy
 from tiering.model.recovery import Objective
-from tiering.monitor.plan.coverage import Coverage, Drill, StoreCoverage
+from tiering.monitor.plan.coverage import RecoveryCoverage, StoreCoverage, TierDrill
 from tiering.policy.backups import parse_strategy
 from tiering.policy.recovery import find_objectives
 from tiering.recovery.evidence import newest_by_tier, signers_of
@@ -37,7 +37,7 @@ class CoverageCollector:
     def _catalogue(self) -> Catalogue:
         return open_catalogue(self._settings)
 
-    def __call__(self, now: datetime) -> Coverage:
+    def __call__(self, now: datetime) -> RecoveryCoverage:
         """Collect once.
 
         Raises:
@@ -51,11 +51,11 @@ class CoverageCollector:
             for source in sources_to_back_up(settings, strategy.store)
         ]
         if not stores:
-            return Coverage(now)
+            return RecoveryCoverage(now)
         reports = newest_by_tier(self._catalogue.vault, [signer.public for signer in signers_of(settings)])
-        drills = [Drill(tier, reports.get(tier.tier)) for tier in objectives]
+        drills = [TierDrill(tier, reports.get(tier.tier)) for tier in objectives]
         stack_dir = Path(read_variables()[1].get("TIERING_STACK_DIR", ".stack"))
-        return Coverage(now, stores, drills, bool(shared_disk(settings, stack_dir)))
+        return RecoveryCoverage(now, stores, drills, bool(shared_disk(settings, stack_dir)))
 
     def _cover(self, strategy: StoreStrategy, source: str, now: datetime) -> StoreCoverage:
         entries = self._catalogue.all_entries(strategy.store, source)

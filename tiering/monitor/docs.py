@@ -18,7 +18,7 @@ from tiering import errors
 from tiering.context import load_policies
 from tiering.lifecycle import results
 from tiering.lifecycle.checkpoints import data_docs
-from tiering.lifecycle.checkpoints.data_docs import Section
+from tiering.lifecycle.checkpoints.data_docs import PageSection
 from tiering.lifecycle.checkpoints.markup import table, text, write
 from tiering.model.text import plural
 from tiering.monitor.plan.docs_style import STYLE
@@ -107,7 +107,7 @@ class DataDocs:
         side = _menu("Show", [to("All", show=None), to("Failed Only", show="failed")])
         side += _menu("Datasets", [to("All", dataset=None), *names])
         title = f"Validation Results of {dataset}" if dataset else "Validation Results"
-        return _page(root, "Data Docs", title, side, [Section(title, f"{body}<p>{' · '.join(pages)}</p>")])
+        return _page(root, "Data Docs", title, side, [PageSection(title, f"{body}<p>{' · '.join(pages)}</p>")])
 
     def _suite(self, root: str, name: str) -> str:
         dataset = load_policies(self.policy_file).dataset(name)
@@ -121,7 +121,7 @@ class DataDocs:
             *(f"<h6>Notes</h6><p>{write(note)}</p>" for note in suite.notes),
         ]
         expectations = data_docs.render_expectations(one.to_json() for one in suite.expectations)
-        sections = [Section("Overview", "".join(overview)), *expectations]
+        sections = [PageSection("Overview", "".join(overview)), *expectations]
         side = _menu("Actions", [_link(root + results.index_of(name), "Validation Results")])
         return _page(root, "Expectation Suite", f"Expectations / {suite.name}", side + _contents(sections), sections)
 
@@ -141,7 +141,7 @@ def _result_page(root: str, stored: results.StoredResult, only_failed: bool) -> 
         data_docs.render_overview(validation),
     ]
     shown = [result for result in validation["results"] if not (only_failed and result["success"])]
-    sections = [Section("Overview", "".join(overview)), *data_docs.render_results(shown)]
+    sections = [PageSection("Overview", "".join(overview)), *data_docs.render_results(shown)]
     here = root + results.page_of(record.unit, record.transition)
     actions = {"": "Show All", "?show=failed": "Failed Only", "?format=json": "JSON"}
     side = _menu("Actions", [_link(here + query, label) for query, label in actions.items()])
@@ -194,12 +194,12 @@ def _menu(title: str, items: Iterable[str]) -> str:
     return f"<h6>{title}</h6><ul>{''.join(f'<li>{item}</li>' for item in items)}</ul>"
 
 
-def _contents(sections: Sequence[Section]) -> str:
+def _contents(sections: Sequence[PageSection]) -> str:
     items = (_link(f"#section-{at}", one.title) + _failures(one.failures) for at, one in enumerate(sections))
     return _menu("Table of Contents", items)
 
 
-def _page(root: str, kind: str, title: str, side: str, sections: Sequence[Section]) -> str:
+def _page(root: str, kind: str, title: str, side: str, sections: Sequence[PageSection]) -> str:
     main = "".join(
         f'<section id="section-{at}"><h2>{text(one.title)}</h2>{one.body}</section>' for at, one in enumerate(sections)
     )

@@ -26,7 +26,7 @@ from tiering.lifecycle.definitions.check import find_orphans, find_refusal
 from tiering.lifecycle.documents.times import suggest_format
 from tiering.lifecycle.hot_table import describe_missing, find_problems, find_unmovable
 from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.plan.fsck import REMEDIES, Code
+from tiering.lifecycle.plan.fsck import REMEDIES, FindingCode
 from tiering.lifecycle.plan.marks import REMEDY
 from tiering.lifecycle.row_obstacles import obstacles_of
 from tiering.model import Column, Dataset, Form, Policies
@@ -34,8 +34,8 @@ from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.servers import BucketFacts
 from tiering.monitor.ownership import check_only_copy, check_owner
 from tiering.monitor.plan.doctor import (
-    Remark,
-    Verdict,
+    DoctorRemark,
+    DoctorVerdict,
     check_bucket,
     check_mongo,
     check_postgres,
@@ -46,7 +46,7 @@ from tiering.monitor.readers import check_readers
 from tiering.monitor.recovery import check_aof, check_probes, check_slots
 from tiering.monitor.replication import check_replication
 from tiering.monitor.stores.facts import mongo_facts, postgres_facts, redis_facts
-from tiering.policy.lint import Severity
+from tiering.policy.lint import LintSeverity
 from tiering.policy.usage import MONGODB, REDIS, keys_naming
 from tiering.settings import Settings, read_policies
 from tiering.sql import LEDGER_VERSION
@@ -61,10 +61,10 @@ from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.children import hot_columns
 
 
-def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".stack")) -> Iterator[Remark]:
+def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:
     """Check the policy, servers, buckets and hot tables in turn. An unreachable one is reported as a finding."""
     yield from _run_check("policy", partial(_policy, settings))
-    kinds: tuple[tuple[StoreName, Callable[[str, SecretStr], Iterable[Remark]], Callable[[], object]], ...] = (
+    kinds: tuple[tuple[StoreName, Callable[[str, SecretStr], Iterable[DoctorRemark]], Callable[[], object]], ...] = (
         (StoreName.POSTGRESQL, _postgres, find_postgres_bin),
         (StoreName.MONGODB, lambda name, url: check_mongo(name, mongo_facts(url, name)), find_mongod),
         (StoreName.REDIS, lambda name, url: check_redis(name, redis_facts(url)), find_redis_server),
@@ -96,56 +96,58 @@ def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".sta
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
             yield from _run_check("policy", partial(_definitions, stores))
         yield from (owner := _run_check("ledger", partial(check_owner, stores)))
-        if not any(remark.topic == "owner" and remark.verdict is Verdict.PROBLEM for remark in owner):
+        if not any(remark.topic == "owner" and remark.verdict is DoctorVerdict.PROBLEM for remark in owner):
             yield from _run_check("ledger", partial(_marks, stores))
         yield from _run_check(str(stack_dir), partial(check_only_copy, settings, stores, stack_dir))
-        is_installed = all(remark.verdict is Verdict.OK for remark in ledger)
+        is_installed = all(remark.verdict is DoctorVerdict.OK for remark in ledger)
         yield from _run_check("policy", partial(check_probes, settings, stores, is_installed=is_installed))
         yield from _run_check("policy", partial(check_slots, settings))
         yield from _run_check("regions", partial(check_replication, settings))
         yield from _run_check("policy", partial(check_aof, settings))
 
 
-def _run_check(server: str, check: Callable[[], Iterable[Remark]]) -> list[Remark]:
+def _run_check(server: str, check: Callable[[], Iterable[DoctorRemark]]) -> list[DoctorRemark]:
     try:
         return list(check())
     except errors.TieringError as exc:
-        return [Remark(server, "answer", Verdict.PROBLEM, exc.cause, exc.hint)]
+        return [DoctorRemark(server, "answer", DoctorVerdict.PROBLEM, exc.cause, exc.hint)]
 
 
-def _policy(settings: Settings) -> Iterator[Remark]:
+def _policy(settings: Settings) -> Iterator[DoctorRemark]:
     for finding in lint_policies(settings.policies, trial.lint_suites):
-        verdict = Verdict.PROBLEM if finding.severity is Severity.PROBLEM else Verdict.LIMIT
-        yield Remark("policy", finding.code, verdict, f"{finding.key}: {finding.text}", finding.remedy)
+        verdict = DoctorVerdict.PROBLEM if finding.severity is LintSeverity.PROBLEM else DoctorVerdict.LIMIT
+        yield DoctorRemark("policy", finding.code, verdict, f"{finding.key}: {finding.text}", finding.remedy)
     urls = {MONGODB: ("HOT_MONGO_URL", settings.hot_mongo_url), REDIS: ("REDIS_URL", settings.redis_url)}
     for store, keys in keys_naming(read_policies(settings.policies), str(settings.policies)).items():
         variable, url = urls[store]
         if url is None:
             text = f"no server is configured, so these parts of the policy have no effect: {', '.join(keys)}"
             remedy = f"Set TIERING_{variable} (`tiering up` does), or remove them from the policy file."
-            yield Remark(store, "settings", Verdict.LIMIT, text, remedy)
+            yield DoctorRemark(store, "settings", DoctorVerdict.LIMIT, text, remedy)
 
 
-def _platform(server: str, url: SecretStr) -> Iterator[Remark]:
+def _platform(server: str, url: SecretStr) -> Iterator[DoctorRemark]:
     """Check the server of TradingAgents-CN, which is only read, and backed up without its oplog."""
     facts = mongo_facts(url, server)
-    yield Remark(server, "version", Verdict.OK, f"MongoDB {facts.version}")
+    yield DoctorRemark(server, "version", DoctorVerdict.OK, f"MongoDB {facts.version}")
     if facts.time_series:
         text = f"time series collections prevent backups: {', '.join(facts.time_series)}"
-        yield Remark(server, "backups", Verdict.LIMIT, text, "Store the series in ordinary collections.")
+        yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, text, "Store the series in ordinary collections.")
     else:
-        yield Remark(server, "backups", Verdict.OK, "full backups of the databases that our user may read; no PITR")
+        yield DoctorRemark(
+            server, "backups", DoctorVerdict.OK, "full backups of the databases that our user may read; no PITR"
+        )
 
 
-def _missing_program(server: str, find: Callable[[], object]) -> Iterator[Remark]:
+def _missing_program(server: str, find: Callable[[], object]) -> Iterator[DoctorRemark]:
     try:
         find()
     except StackError as exc:
         text = f"backups cannot be verified, restored or drilled on this machine: {exc.subject}: {exc.cause}"
-        yield Remark(server, "programs", Verdict.LIMIT, text, exc.hint)
+        yield DoctorRemark(server, "programs", DoctorVerdict.LIMIT, text, exc.hint)
 
 
-def _postgres(name: str, url: SecretStr) -> Iterable[Remark]:
+def _postgres(name: str, url: SecretStr) -> Iterable[DoctorRemark]:
     facts = postgres_facts(url, name)
     major, ours = facts.version // 10_000, None
     with suppress(StackError):  # reported by _missing_program
@@ -153,13 +155,13 @@ def _postgres(name: str, url: SecretStr) -> Iterable[Remark]:
     return check_postgres(name, replace(facts, programs=major if find_programs(major, ours) else major_of(ours)))
 
 
-def _bucket(use: str, bucket: S3Objects, locked: Sequence[str] = ()) -> Iterable[Remark]:
+def _bucket(use: str, bucket: S3Objects, locked: Sequence[str] = ()) -> Iterable[DoctorRemark]:
     facts = BucketFacts(*bucket.describe_bucket())
     is_lockable = use == "lake" and facts.exists and bucket.is_lockable()
     return check_bucket(bucket.bucket, use, replace(facts, is_lockable=is_lockable), locked)
 
 
-def _backup_location(name: str, settings: Settings, stack_dir: Path) -> Iterator[Remark]:
+def _backup_location(name: str, settings: Settings, stack_dir: Path) -> Iterator[DoctorRemark]:
     objects = backup_objects(settings)
     if isinstance(objects, S3Objects):
         yield from _bucket("backup", objects)
@@ -167,60 +169,68 @@ def _backup_location(name: str, settings: Settings, stack_dir: Path) -> Iterator
         objects.require_bucket()
         is_writable = os.access(objects.root, os.R_OK | os.W_OK | os.X_OK)
         fault = "this user cannot write to it", "Mount it for writing, and check its owner, group and mode."
-        yield from summarize(name, "backup", Verdict.PROBLEM, [] if is_writable else [fault], "mounted")
+        yield from summarize(name, "backup", DoctorVerdict.PROBLEM, [] if is_writable else [fault], "mounted")
     if warning := shared_disk(settings, stack_dir):
-        yield Remark(name, "disk", Verdict.LIMIT, warning, MOVE_THEM)
+        yield DoctorRemark(name, "disk", DoctorVerdict.LIMIT, warning, MOVE_THEM)
 
 
-def _ledger(url: SecretStr) -> Iterable[Remark]:
+def _ledger(url: SecretStr) -> Iterable[DoctorRemark]:
     with closing(Postgres(url, "ledger")) as database, database.transaction("inspect", "the ledger") as connection:
         version = read_version(connection)
     try:
         require_known(version)
     except errors.LedgerVersionMismatch as exc:
-        return [Remark("ledger", "version", Verdict.PROBLEM, exc.cause, exc.hint)]
+        return [DoctorRemark("ledger", "version", DoctorVerdict.PROBLEM, exc.cause, exc.hint)]
     if version == LEDGER_VERSION:
-        return [Remark("ledger", "version", Verdict.OK, f"schema version {version}")]
+        return [DoctorRemark("ledger", "version", DoctorVerdict.OK, f"schema version {version}")]
     found = "not installed" if version == NOT_INSTALLED else f"schema version {version}"
     return [
-        Remark("ledger", "version", Verdict.LIMIT, f"{found}; this program uses version {LEDGER_VERSION}", MIGRATE_HINT)
+        DoctorRemark(
+            "ledger",
+            "version",
+            DoctorVerdict.LIMIT,
+            f"{found}; this program uses version {LEDGER_VERSION}",
+            MIGRATE_HINT,
+        )
     ]
 
 
-def _marks(stores: Stores) -> Iterable[Remark]:
+def _marks(stores: Stores) -> Iterable[DoctorRemark]:
     found = ((one.text, REMEDY) for one in marks.divergences(stores))
-    return summarize("ledger", "restores", Verdict.PROBLEM, found, "no store shows an unreconciled restore or failover")
+    return summarize(
+        "ledger", "restores", DoctorVerdict.PROBLEM, found, "no store shows an unreconciled restore or failover"
+    )
 
 
-def _definitions(stores: Stores) -> Iterator[Remark]:
+def _definitions(stores: Stores) -> Iterator[DoctorRemark]:
     """Report units that the policy has no dataset for, and tables that it defines otherwise than when they moved."""
     for name, text in find_orphans(stores):
-        yield Remark(name, "definition", Verdict.PROBLEM, text, REMEDIES[Code.UNKNOWN_DATASET])
+        yield DoctorRemark(name, "definition", DoctorVerdict.PROBLEM, text, REMEDIES[FindingCode.UNKNOWN_DATASET])
     for dataset in stores.policies.datasets:
         if dataset.state == "moves" and dataset.form is Form.TABLE and (refusal := find_refusal(stores, dataset)):
-            yield Remark(dataset.name, "definition", Verdict.PROBLEM, refusal.cause, refusal.hint)
+            yield DoctorRemark(dataset.name, "definition", DoctorVerdict.PROBLEM, refusal.cause, refusal.hint)
 
 
-def _times(stores: Stores, dataset: Dataset) -> Iterator[Remark]:
+def _times(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     """Report a definition or a `time_format` that does not fit the documents."""
     if refusal := find_refusal(stores, dataset):
-        yield Remark(dataset.name, "times", Verdict.PROBLEM, refusal.cause, refusal.hint)
+        yield DoctorRemark(dataset.name, "times", DoctorVerdict.PROBLEM, refusal.cause, refusal.hint)
     elif advice := suggest_format(stores, dataset):
         text = "some documents are undated: they never move or expire, and time conditions leave them out"
-        yield Remark(dataset.name, "times", Verdict.LIMIT, text, advice)
+        yield DoctorRemark(dataset.name, "times", DoctorVerdict.LIMIT, text, advice)
 
 
-def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[Remark]:
+def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[DoctorRemark]:
     with stores.hot.transaction("inspect", "hot tables", read_only=True) as connection:
         for dataset in datasets:
             table = tables.hot_parent(dataset)
             if not tables.exists(connection, table):
                 remedy = describe_missing(connection, [dataset])
-                yield Remark(table, "table", Verdict.LIMIT, "there is no such table", remedy)
+                yield DoctorRemark(table, "table", DoctorVerdict.LIMIT, "there is no such table", remedy)
                 continue
             columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
             problems = list(find_problems(connection, dataset, columns))
-            verdict = Verdict.PROBLEM if problems else Verdict.LIMIT
+            verdict = DoctorVerdict.PROBLEM if problems else DoctorVerdict.LIMIT
             found = problems or find_unmovable(connection, dataset)
             if not problems and moves_by_rows(connection, dataset):
                 found = [(one.cause, one.remedy) for one in obstacles_of(connection, dataset)]
@@ -228,9 +238,11 @@ def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[Remark]
             yield from _suite(stores, dataset, columns)
 
 
-def _suite(stores: Stores, dataset: Dataset, columns: tuple[Column, ...]) -> Iterator[Remark]:
+def _suite(stores: Stores, dataset: Dataset, columns: tuple[Column, ...]) -> Iterator[DoctorRemark]:
     """Report the expectations that cannot run on a table's columns. A suite that is unreadable is a finding of lint."""
     with suppress(errors.PolicyError):
         for problem in trial.find_table_problems(dataset, columns, stores.hot):
             text = f"{suite_files.suite_path(dataset)}: {problem}"
-            yield Remark(tables.hot_parent(dataset), "suite", Verdict.PROBLEM, text, suite_files.remedy_for(dataset))
+            yield DoctorRemark(
+                tables.hot_parent(dataset), "suite", DoctorVerdict.PROBLEM, text, suite_files.remedy_for(dataset)
+            )

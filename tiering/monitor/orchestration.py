@@ -8,16 +8,25 @@ from pathlib import Path
 
 from tiering import errors
 from tiering.embedded.processes import is_running
-from tiering.embedded.state import State
+from tiering.embedded.state import StackState
 from tiering.model.text import plural
-from tiering.monitor.plan.doctor import Remark, Verdict, summarize
-from tiering.prefect_api import BLOCK, URL, Server, client_version, is_embedded, is_reference, parse_version, read_mark
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize
+from tiering.prefect_api import (
+    BLOCK,
+    URL,
+    PrefectServer,
+    client_version,
+    is_embedded,
+    is_reference,
+    parse_version,
+    read_mark,
+)
 from tiering.settings import load_prefect_server, read_block, read_variables
 
 PREFECT, SECRETS = "prefect", "secrets"
 
 
-def examine_prefect(stack_dir: Path = Path(".stack")) -> Iterator[Remark]:
+def examine_prefect(stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:
     """Check the Prefect server, if one is configured, and the Secret blocks that settings refer to."""
     lines, exported = read_variables()
     variables = (lines | exported).items()
@@ -27,39 +36,43 @@ def examine_prefect(stack_dir: Path = Path(".stack")) -> Iterator[Remark]:
             with closing(server):
                 yield from check_version(server.check())
                 yield from check_setup(server)
-                yield from _deployments(server, is_running(State(stack_dir).process("prefect-worker")))
+                yield from _deployments(server, is_running(StackState(stack_dir).process("prefect-worker")))
         except errors.TieringError as exc:
             is_ours = is_embedded(lines) and lines[URL] == server.variables[URL]
             remedy = "Run `tiering up`." if is_ours else exc.hint
-            yield Remark(PREFECT, "answer", Verdict.PROBLEM, f"{exc.subject}: {exc.cause}", remedy)
+            yield DoctorRemark(PREFECT, "answer", DoctorVerdict.PROBLEM, f"{exc.subject}: {exc.cause}", remedy)
             if references:
                 text = f"the stores were not checked: {', '.join(references)} cannot be read without Prefect"
-                yield Remark(PREFECT, SECRETS, Verdict.PROBLEM, text, remedy)
+                yield DoctorRemark(PREFECT, SECRETS, DoctorVerdict.PROBLEM, text, remedy)
             return
     if references:
         ok = f"{plural(len(references), 'setting')} read from Secret blocks"
-        yield from summarize(PREFECT, SECRETS, Verdict.PROBLEM, _unreadable(references.items()), ok)
+        yield from summarize(PREFECT, SECRETS, DoctorVerdict.PROBLEM, _unreadable(references.items()), ok)
 
 
-def check_version(version: str) -> Iterator[Remark]:
+def check_version(version: str) -> Iterator[DoctorRemark]:
     """Report a supported server that is older than the client, which Prefect advises against."""
     own = client_version()
     if () < parse_version(version) < parse_version(own):
         text = f"the Prefect server has version {version}, older than the client's {own}"
-        yield Remark(PREFECT, "version", Verdict.LIMIT, text, f"Upgrade it to {own} or later.")
+        yield DoctorRemark(PREFECT, "version", DoctorVerdict.LIMIT, text, f"Upgrade it to {own} or later.")
     else:
-        yield Remark(PREFECT, "version", Verdict.OK, f"Prefect {version}")
+        yield DoctorRemark(PREFECT, "version", DoctorVerdict.OK, f"Prefect {version}")
 
 
-def check_setup(server: Server) -> Iterator[Remark]:
+def check_setup(server: PrefectServer) -> Iterator[DoctorRemark]:
     """Report the lines of an embedded server in `.env`, which flow runs would apply to this other server."""
     lines, _ = read_variables()
     if is_embedded(lines) and not (lines[URL] == server.variables[URL] and lines[URL].startswith("http://127.0.0.1:")):
         text = "`.env` has the login and CA bundle of the embedded Prefect server, and flow runs read that file"
-        yield Remark(PREFECT, "settings", Verdict.LIMIT, text, "Run `tiering up`, or remove its PREFECT_* lines.")
+        yield DoctorRemark(
+            PREFECT, "settings", DoctorVerdict.LIMIT, text, "Run `tiering up`, or remove its PREFECT_* lines."
+        )
 
 
-def check_workers(server: Server, pools: Iterable[str], starting: Collection[str] = ()) -> Iterator[Remark]:
+def check_workers(
+    server: PrefectServer, pools: Iterable[str], starting: Collection[str] = ()
+) -> Iterator[DoctorRemark]:
     """Report each pool that would start no run: one that is paused or has no online worker.
 
     In the pools of `starting`, `tiering up` has started a worker, which takes seconds to come online.
@@ -69,27 +82,33 @@ def check_workers(server: Server, pools: Iterable[str], starting: Collection[str
         workers = server.online_workers(name) if pool else []
         if pool and pool["is_paused"]:
             remedy = f"Run `prefect work-pool resume {name}`."
-            yield Remark(PREFECT, "workers", Verdict.PROBLEM, f"{where} is paused", remedy)
+            yield DoctorRemark(PREFECT, "workers", DoctorVerdict.PROBLEM, f"{where} is paused", remedy)
         elif workers or (pool and pool["type"].endswith((":push", ":managed"))):
-            yield Remark(PREFECT, "workers", Verdict.OK, f"{where} has {plural(len(workers), 'online worker')}")
+            yield DoctorRemark(
+                PREFECT, "workers", DoctorVerdict.OK, f"{where} has {plural(len(workers), 'online worker')}"
+            )
         elif name in starting:
             remedy = "If this lasts, read logs/prefect-worker.log in the stack's directory."
-            yield Remark(PREFECT, "workers", Verdict.LIMIT, f"the worker of {where} is not online yet", remedy)
+            yield DoctorRemark(
+                PREFECT, "workers", DoctorVerdict.LIMIT, f"the worker of {where} is not online yet", remedy
+            )
         else:
             remedy = f"Run `prefect worker start --pool {name}`."
-            yield Remark(PREFECT, "workers", Verdict.PROBLEM, f"{where} has no online worker", remedy)
+            yield DoctorRemark(PREFECT, "workers", DoctorVerdict.PROBLEM, f"{where} has no online worker", remedy)
 
 
-def _deployments(server: Server, has_own_worker: bool) -> Iterator[Remark]:
+def _deployments(server: PrefectServer, has_own_worker: bool) -> Iterator[DoctorRemark]:
     if not (ours := server.read_ours()):
-        yield Remark(PREFECT, "deployments", Verdict.LIMIT, "no flows are deployed there", "Run `tiering deploy`.")
+        yield DoctorRemark(
+            PREFECT, "deployments", DoctorVerdict.LIMIT, "no flows are deployed there", "Run `tiering deploy`."
+        )
     starting = [mark["pool"] for one in ours if has_own_worker and (mark := read_mark(one))]
     yield from check_workers(server, sorted({one["work_pool_name"] for one in ours if one["work_pool_name"]}), starting)
     passed = {
         item for one in ours for item in (one["job_variables"].get("env") or {}).items() if BLOCK.search(str(item[1]))
     }
     for text, remedy in _unreadable(sorted(item for item in passed if BLOCK.fullmatch(item[1]))):
-        yield Remark(PREFECT, "deployments", Verdict.PROBLEM, text, remedy)
+        yield DoctorRemark(PREFECT, "deployments", DoctorVerdict.PROBLEM, text, remedy)
 
 
 def _unreadable(references: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:

@@ -17,11 +17,11 @@ from tiering.backup.api import backed_up_stores
 from tiering.backup.location import shared_disk
 from tiering.context import load_policies
 from tiering.embedded.stack import PORT_NAMES
-from tiering.embedded.state import State
+from tiering.embedded.state import StackState
 from tiering.model import Form, Tier
 from tiering.model.backup import StoreName
 from tiering.model.text import plural
-from tiering.monitor.plan.doctor import Remark, Verdict
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.settings import Settings, load_settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.owner.plan import GUIDE, RefusalKind
@@ -29,19 +29,23 @@ from tiering.stores.owner.plan import GUIDE, RefusalKind
 _KEEP_THEM = f"Do not delete that folder. Bring the rows back with `tiering untier`, or move the lake ({GUIDE})."
 
 
-def check_owner(stores: Stores) -> Iterator[Remark]:
+def check_owner(stores: Stores) -> Iterator[DoctorRemark]:
     """Say whether the database may write to the configured stores."""
     survey = stores.ownership.survey(stores.ownership.holders)
     if refusal := survey.refusal:
         is_expected = refusal.kind is RefusalKind.STANDBY
-        yield Remark("ledger", "owner", Verdict.OK if is_expected else Verdict.PROBLEM, refusal.cause, refusal.hint)
+        yield DoctorRemark(
+            "ledger", "owner", DoctorVerdict.OK if is_expected else DoctorVerdict.PROBLEM, refusal.cause, refusal.hint
+        )
     elif survey.claim:
-        yield Remark("ledger", "owner", Verdict.OK, f"installation {survey.claim.installation_id} owns its stores")
+        yield DoctorRemark(
+            "ledger", "owner", DoctorVerdict.OK, f"installation {survey.claim.installation_id} owns its stores"
+        )
 
 
-def check_only_copy(settings: Settings, stores: Stores, stack_dir: Path) -> Iterator[Remark]:
+def check_only_copy(settings: Settings, stores: Stores, stack_dir: Path) -> Iterator[DoctorRemark]:
     """Report the rows of external tables and collections that are in the embedded lake, and in no backup elsewhere."""
-    state = State(stack_dir)
+    state = StackState(stack_dir)
 
     def is_embedded(url: SecretStr | None, service: str) -> bool:
         port = state.known_port(PORT_NAMES.get(service, service))
@@ -60,7 +64,7 @@ def check_only_copy(settings: Settings, stores: Stores, stack_dir: Path) -> Iter
             units = stores.ledger.units(dataset.name, fingerprints=False) if is_external.get(dataset.form) else ()
             if row_count := sum(unit.row_count for unit in units if unit.tier is Tier.COLD):
                 text = f"the only copy of {plural(row_count, 'cold row')} of {dataset.name} is in {stack_dir.resolve()}"
-                yield Remark(dataset.name, "only copy", Verdict.LIMIT, text, _KEEP_THEM)
+                yield DoctorRemark(dataset.name, "only copy", DoctorVerdict.LIMIT, text, _KEEP_THEM)
 
 
 def find_reasons_to_keep(stack_dir: Path) -> list[str]:

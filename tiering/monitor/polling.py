@@ -13,9 +13,9 @@ from tiering import errors
 from tiering.model.watched import Sample, Series
 from tiering.monitor import record
 from tiering.monitor.plan import alerts, notices
-from tiering.monitor.plan.history import History, quantile_of
+from tiering.monitor.plan.history import PollHistory, quantile_of
 from tiering.monitor.plan.metrics import rates
-from tiering.monitor.plan.state import State
+from tiering.monitor.plan.state import MonitorState
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ RETRY_SECONDS = 30.0
 """The longest interval of a target whose last poll failed."""
 
 
-class Target:
+class PolledStore:
     """One store. It is polled in its own thread, so a store that hangs does not delay the others.
 
     Args:
@@ -84,7 +84,7 @@ class Target:
 PROBE, PROBE_SECONDS, PROBES_MAX = "storage_latency", 600.0, 100
 SAVE_SECONDS, ANSWER_SECONDS = 300.0, 2.0
 
-Notify = Callable[[notices.Notification, State], object]
+Notify = Callable[[notices.Notification, MonitorState], object]
 
 
 def _is_silence_of(key: alerts.Key, names: Collection[str]) -> bool:
@@ -105,7 +105,7 @@ class Poller:
 
     def __init__(
         self,
-        targets: Sequence[Target],
+        targets: Sequence[PolledStore],
         on_notification: Notify = lambda notification, state: None,
         silences: Callable[[], Mapping[str, float]] = dict,
         has_channels: bool = True,
@@ -115,11 +115,11 @@ class Poller:
         self._targets, self._on_notification, self._silences = targets, on_notification, silences
         self._answer_seconds = answer_seconds
         self._counts: Mapping[Series, float] = {}
-        self._probes = History(PROBES_MAX)
-        self.history = History()
+        self._probes = PollHistory(PROBES_MAX)
+        self.history = PollHistory()
         self._file, self._saved_at, now = file, time.monotonic(), time.time()
-        states, self._sent = record.load(file, self.history, now) if file else ({}, notices.Sent())
-        self.state = State(now, {}, states, {}, {}, has_channels)
+        states, self._sent = record.load(file, self.history, now) if file else ({}, notices.SentNotifications())
+        self.state = MonitorState(now, {}, states, {}, {}, has_channels)
         self.lock = threading.Lock()
         """Held while the state and the history change."""
 
@@ -153,7 +153,7 @@ class Poller:
             values |= self._latencies(now)
             self.history.add(now, values)
             states = alerts.evaluate(before, values, now, is_complete)
-            self.state = State(now, values, states, silenced, silent, self.state.has_channels, rights, details)
+            self.state = MonitorState(now, values, states, silenced, silent, self.state.has_channels, rights, details)
         notified = {series for sample in samples for series in sample.notified}
         held = {key for key in states if alerts.series_of(key) in notified} | self._unknown(values, is_complete)
         notification, self._sent = notices.choose_notification(states, self._sent, silenced, now, held)

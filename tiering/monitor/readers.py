@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tiering.lifecycle import live_view
-from tiering.lifecycle.columns import Layout, read_layout
+from tiering.lifecycle.columns import ColumnLayout, read_layout
 from tiering.lifecycle.compact import files_without_defaults
 from tiering.lifecycle.defaults import UNKNOWN_REMEDY, describe_unknown
 from tiering.model import ColdRows, Dataset, Tier
 from tiering.model.text import plural
-from tiering.monitor.plan.doctor import Remark, Verdict, summarize
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.row_security import direct_readers, read_row_security
@@ -18,7 +18,7 @@ from tiering.stores.postgres.row_security import direct_readers, read_row_securi
 NAMED_MAX = 3
 
 
-def check_readers(stores: Stores, dataset: Dataset) -> Iterator[Remark]:
+def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     """Check the live view, row-level security and added columns of a dataset, if it is installed."""
     name, view = dataset.name, f"live.{dataset.name}"
     with stores.hot.transaction("inspect", name, read_only=True) as connection:
@@ -32,28 +32,32 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[Remark]:
     units = [r for r in stores.ledger.units(name, fingerprints=False) if r.tier is not Tier.EXPIRED and r.row_count]
     if not _is_current(stores, dataset, layout):
         text = "it is missing, or older than the hot table's columns, its row-level security or the policy file"
-        verdict = Verdict.PROBLEM if is_secured or dataset.cold_rows is ColdRows.ERROR else Verdict.LIMIT
-        yield Remark(view, "rows", verdict, text, "Run `tiering install`.")
+        verdict = DoctorVerdict.PROBLEM if is_secured or dataset.cold_rows is ColdRows.ERROR else DoctorVerdict.LIMIT
+        yield DoctorRemark(view, "rows", verdict, text, "Run `tiering install`.")
     else:
         text = f"it {live_view.omission(dataset, is_one_database=stores.is_one_database)}"
         omitted = [record for record in units if record.tier is Tier.COLD or not stores.is_one_database]
         if omitted and dataset.cold_rows is ColdRows.OMIT:
             remedy = "Use `tiering query` for all tiers. For an error instead, set `cold_rows: error` on the dataset."
-            yield Remark(view, "rows", Verdict.LIMIT, text, remedy)
+            yield DoctorRemark(view, "rows", DoctorVerdict.LIMIT, text, remedy)
         else:
-            yield Remark(view, "rows", Verdict.OK, text)
+            yield DoctorRemark(view, "rows", DoctorVerdict.OK, text)
     if is_secured:
         ok = "only roles that bypass its policies can read the other tables directly"
-        yield from summarize(dataset.hot_table, "row security", Verdict.PROBLEM, _ways_around(stores, name), ok)
+        yield from summarize(dataset.hot_table, "row security", DoctorVerdict.PROBLEM, _ways_around(stores, name), ok)
     for column in layout.live:
         if column.unknown_until and any(record.unit.begin < column.unknown_until for record in units):
-            yield Remark(dataset.hot_table, "columns", Verdict.LIMIT, describe_unknown(name, column), UNKNOWN_REMEDY)
+            yield DoctorRemark(
+                dataset.hot_table, "columns", DoctorVerdict.LIMIT, describe_unknown(name, column), UNKNOWN_REMEDY
+            )
     if files := files_without_defaults(stores, dataset):
         text = f"external readers see NULL instead of an added column's default in {plural(len(files), 'file')}"
-        yield Remark(f"lake.{name}", "columns", Verdict.LIMIT, text, f"Run `tiering compact --dataset {name}`.")
+        yield DoctorRemark(
+            f"lake.{name}", "columns", DoctorVerdict.LIMIT, text, f"Run `tiering compact --dataset {name}`."
+        )
 
 
-def _is_current(stores: Stores, dataset: Dataset, layout: Layout) -> bool:
+def _is_current(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> bool:
     for in_warm in (True,) if stores.is_one_database else (True, False):
         with (stores.warm if in_warm else stores.hot).transaction(
             "inspect", dataset.name, read_only=True

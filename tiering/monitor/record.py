@@ -13,13 +13,13 @@ from zipfile import BadZipFile
 import numpy as np
 
 from tiering.monitor.plan.alerts import BY_NAME, GAP_SECONDS, AlertState, AlertStates
-from tiering.monitor.plan.history import History
-from tiering.monitor.plan.notices import Sent
+from tiering.monitor.plan.history import PollHistory
+from tiering.monitor.plan.notices import SentNotifications
 
 VERSION = 1
 
 
-def save(file: Path, history: History, states: AlertStates, sent: Sent) -> None:
+def save(file: Path, history: PollHistory, states: AlertStates, sent: SentNotifications) -> None:
     """Replace the file atomically. Write errors are ignored: they only cost the next start its history."""
     saved = {
         "version": VERSION,
@@ -35,7 +35,7 @@ def save(file: Path, history: History, states: AlertStates, sent: Sent) -> None:
         new.replace(file)
 
 
-def load(file: Path, history: History, now: float) -> tuple[AlertStates, Sent]:
+def load(file: Path, history: PollHistory, now: float) -> tuple[AlertStates, SentNotifications]:
     """Fill the history, and return the alert states and sent notifications. An unreadable file counts as empty."""
     try:
         with open(file, "rb") as opened, np.load(opened, allow_pickle=False) as found:
@@ -43,10 +43,10 @@ def load(file: Path, history: History, now: float) -> tuple[AlertStates, Sent]:
             states, sent = _recent_states(saved, now), {(name, of): float(at) for name, of, at in saved["told"]}
             if saved["version"] == VERSION:
                 history.fill(found, now)
-                return states, Sent({key: at for key, at in sent.items() if key[0] in BY_NAME})
+                return states, SentNotifications({key: at for key, at in sent.items() if key[0] in BY_NAME})
     except (OSError, EOFError, BadZipFile, ValueError, KeyError, TypeError):
         pass
-    return {}, Sent()
+    return {}, SentNotifications()
 
 
 def _recent_states(saved: Mapping[str, list[list[object]]], now: float) -> AlertStates:

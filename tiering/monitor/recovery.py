@@ -16,7 +16,7 @@ from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.stores.redis.append_only import require_aof_files
 from tiering.model.backup import BackupKind, StoreName
 from tiering.model.recovery import Probe
-from tiering.monitor.plan.doctor import Remark, Verdict
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.policy import recovery
 from tiering.recovery.probes import NOWHERE, ask
 from tiering.recovery.stores.queries import BadProbe, NoCollection
@@ -26,7 +26,7 @@ from tiering.stores.opening import Stores
 TIMEOUT = timedelta(seconds=10)
 
 
-def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> Iterator[Remark]:
+def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> Iterator[DoctorRemark]:
     """Have the primary's servers check the query of each probe, so that a wrong one does not fail the next drill.
 
     Before `tiering install`, a missing table is expected, so a rejected query is only a limit.
@@ -34,18 +34,22 @@ def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> I
     objectives = recovery.find_objectives(read_policies(settings.policies), str(settings.policies))
     for tier in objectives.tiers if objectives else ():
         probes = [one for one in tier.probes if one.query and all(sources_of(settings, store) for store in one.stores)]
-        name, verdict = f"recovery tier {tier.tier}", Verdict.PROBLEM if is_installed else Verdict.LIMIT
-        found: list[Remark] = []
+        name, verdict = f"recovery tier {tier.tier}", DoctorVerdict.PROBLEM if is_installed else DoctorVerdict.LIMIT
+        found: list[DoctorRemark] = []
         checked = 0
         for probe in probes:
             with suppress(errors.TieringError):  # the checks of the servers report it
                 if rejected := _find_rejection(settings, stores, probe):
                     text = f"{probe.component}: {probe.name}: {rejected.cause}"
                     is_minor = isinstance(rejected, NoCollection)  # an application may create it later
-                    found.append(Remark(name, "probes", Verdict.LIMIT if is_minor else verdict, text, rejected.hint))
+                    found.append(
+                        DoctorRemark(name, "probes", DoctorVerdict.LIMIT if is_minor else verdict, text, rejected.hint)
+                    )
                 checked += 1
         if checked:
-            yield from found or [Remark(name, "probes", Verdict.OK, f"queries accepted: {checked} of {len(probes)}")]
+            yield from found or [
+                DoctorRemark(name, "probes", DoctorVerdict.OK, f"queries accepted: {checked} of {len(probes)}")
+            ]
 
 
 def _find_rejection(settings: Settings, stores: Stores, probe: Probe) -> BadProbe | None:
@@ -59,7 +63,7 @@ def _find_rejection(settings: Settings, stores: Stores, probe: Probe) -> BadProb
     return None
 
 
-def check_aof(settings: Settings) -> Iterator[Remark]:
+def check_aof(settings: Settings) -> Iterator[DoctorRemark]:
     """Report a Redis server whose append-only files the policy backs up, if they cannot be read here."""
     rules = strategy_of(settings).of(StoreName.REDIS)
     if rules and settings.redis_url and any(one.kind is BackupKind.AOF for one in rules.schedules):
@@ -68,10 +72,10 @@ def check_aof(settings: Settings) -> Iterator[Remark]:
                 require_aof_files(settings.redis_url, "redis/main")
             except errors.PermanentError as exc:
                 remedy = f"{exc.hint} Or remove `aof` from the policy file's backup strategy."
-                yield Remark("redis/main", "aof", Verdict.LIMIT, f"no AOF backups: {exc.cause}", remedy)
+                yield DoctorRemark("redis/main", "aof", DoctorVerdict.LIMIT, f"no AOF backups: {exc.cause}", remedy)
 
 
-def check_slots(settings: Settings) -> Iterator[Remark]:
+def check_slots(settings: Settings) -> Iterator[DoctorRemark]:
     """Report the archiver's replication slot if the policy archives no WAL and nothing reads from it."""
     if StoreName.POSTGRESQL in strategy_of(settings).archived:
         return
@@ -79,4 +83,4 @@ def check_slots(settings: Settings) -> Iterator[Remark]:
         with suppress(errors.TieringError):  # the check of the server reports it
             if (slot := WalServer(url).slot(SLOT)) and not slot.is_active:
                 text = f"the policy archives no WAL, but the unused replication slot {SLOT} retains it on the disk"
-                yield Remark(f"postgresql/{source}", "slot", Verdict.LIMIT, text, f"Drop it: {DROP}.")
+                yield DoctorRemark(f"postgresql/{source}", "slot", DoctorVerdict.LIMIT, text, f"Drop it: {DROP}.")

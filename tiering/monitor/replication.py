@@ -12,7 +12,7 @@ from tiering.backup.api import strategy_of
 from tiering.backup.postgres.wal.stream import SLOT
 from tiering.backup.sources import sources_of
 from tiering.model.backup import StoreName
-from tiering.monitor.plan.doctor import Remark, Verdict
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.regions.buckets import find_pairs
 from tiering.regions.config import read_regions
 from tiering.settings import Settings
@@ -21,7 +21,7 @@ from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.standby import has_patroni
 
 
-def check_replication(settings: Settings) -> Iterator[Remark]:
+def check_replication(settings: Settings) -> Iterator[DoctorRemark]:
     """Check what is configured of Patroni and of other regions. It writes one small test object to the witness."""
     if StoreName.POSTGRESQL in strategy_of(settings).archived:
         for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
@@ -31,29 +31,31 @@ def check_replication(settings: Settings) -> Iterator[Remark]:
     if lease := regions.lease():
         try:
             lease.require_exclusive()
-            yield Remark(regions.policy.witness, "witness", Verdict.OK, "it enforces conditional writes")
+            yield DoctorRemark(regions.policy.witness, "witness", DoctorVerdict.OK, "it enforces conditional writes")
         except errors.TieringError as exc:
-            yield Remark(regions.policy.witness, "witness", Verdict.PROBLEM, exc.cause, exc.hint)
+            yield DoctorRemark(regions.policy.witness, "witness", DoctorVerdict.PROBLEM, exc.cause, exc.hint)
     for region in (name for name in regions.places if name != regions.own):
         found = find_pairs(regions, regions.own, region)
         for name, error in found.problems.items():
-            yield Remark(region, "mirror", Verdict.PROBLEM, f"no mirror of the {name}: {error.cause}", error.hint)
-        yield from (Remark(region, "mirror", Verdict.LIMIT, warning) for warning in found.warnings)
+            yield DoctorRemark(
+                region, "mirror", DoctorVerdict.PROBLEM, f"no mirror of the {name}: {error.cause}", error.hint
+            )
+        yield from (DoctorRemark(region, "mirror", DoctorVerdict.LIMIT, warning) for warning in found.warnings)
 
 
-def _check_patroni(name: str, url: SecretStr, patroni: Patroni | None) -> Iterator[Remark]:
+def _check_patroni(name: str, url: SecretStr, patroni: Patroni | None) -> Iterator[DoctorRemark]:
     text = f"Patroni drops the replication slot {SLOT} at a restart or failover, which can leave a gap in PITR"
     if patroni is None:
         with suppress(errors.TieringError), closing(Postgres(url, name)) as database:  # the server's check reports it
             if has_patroni(database):
                 remedy = "Set TIERING_HOT_PATRONI_URL (or _WARM_): the WAL archiver then declares the slot."
-                yield Remark(name, "slot", Verdict.LIMIT, f"unless it is declared, {text}", remedy)
+                yield DoctorRemark(name, "slot", DoctorVerdict.LIMIT, f"unless it is declared, {text}", remedy)
         return
     try:
         if patroni.keeps_slot(SLOT):
-            yield Remark(name, "slot", Verdict.OK, f"Patroni keeps the replication slot {SLOT}")
+            yield DoctorRemark(name, "slot", DoctorVerdict.OK, f"Patroni keeps the replication slot {SLOT}")
         else:
             remedy = "Start or restart the WAL archiver, which declares the slot. Patroni's use_slots must be on."
-            yield Remark(name, "slot", Verdict.LIMIT, text, remedy)
+            yield DoctorRemark(name, "slot", DoctorVerdict.LIMIT, text, remedy)
     except errors.TieringError as exc:
-        yield Remark(name, "slot", Verdict.LIMIT, f"Patroni: {exc.cause}", exc.hint)
+        yield DoctorRemark(name, "slot", DoctorVerdict.LIMIT, f"Patroni: {exc.cause}", exc.hint)

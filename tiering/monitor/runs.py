@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from datetime import UTC, datetime, timedelta
 
 from tiering.model.watched import Sample, Series
-from tiering.prefect_api import Entry, Server
+from tiering.prefect_api import Entry, PrefectServer
 
 METRICS = {"FAILED": "run_failed", "CRASHED": "run_crashed"}
 SCHEDULED_AGE_MAX, MANUAL_AGE_MAX = timedelta(days=35), timedelta(days=1)
@@ -29,7 +29,7 @@ PAGE_RUNS = 20
 class RunCollector:
     """Reads only the runs of our deployments, because other projects may share the server. Not thread-safe."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: PrefectServer) -> None:
         self._server = server
         self._deployments: dict[str, Entry] = {}
         self._names: dict[str, str] = {}

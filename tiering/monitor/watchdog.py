@@ -36,7 +36,7 @@ HINT = (
 )
 
 
-class Watchdog:
+class ProgressWatchdog:
     """Watches the steps that one run takes in this process.
 
     Args:
@@ -50,7 +50,7 @@ class Watchdog:
     ) -> None:
         self._flow, self._limit_seconds, self._give_up = flow, limit_seconds, give_up
         self._poll_seconds = min(limit_seconds / POLLS_PER_LIMIT, POLL_SECONDS_MAX)
-        self._activity, self._other_pids = activity.Activity(), frozenset(psutil.pids())
+        self._activity, self._other_pids = activity.RunActivity(), frozenset(psutil.pids())
         self._lock = threading.Lock()
         self._steps: dict[str, str] = {}
         self._is_polling = False
@@ -60,7 +60,7 @@ class Watchdog:
         # At the last poll:
         self._calls = 0
         self._children: dict[int, float] = {}
-        self._positions: dict[tuple[sessions.Server, int], str] = {}
+        self._positions: dict[tuple[sessions.ReachedServer, int], str] = {}
         self._obstacles: list[str] = []
 
     @contextmanager
@@ -188,7 +188,7 @@ def _list_tree(process: psutil.Process) -> list[psutil.Process]:
     return [process]
 
 
-def _is_stopped(backend: sessions.Backend) -> bool:
+def _is_stopped(backend: sessions.BackendStatus) -> bool:
     """Return whether a backend on this machine is suspended. Its server would still list it as active."""
     if backend.server.host in ("localhost", "127.0.0.1", "::1") or backend.server.host.startswith("/"):
         with suppress(psutil.Error):

@@ -21,7 +21,7 @@ from tiering import errors
 from tiering.lifecycle.results import PATH as DOCS_PATH
 from tiering.model.text import one_line
 from tiering.monitor.docs import SECURITY_POLICY, DataDocs
-from tiering.monitor.pages.site import Site
+from tiering.monitor.pages.site import MonitorSite
 from tiering.monitor.plan.metrics import METRICS
 from tiering.monitor.polling import Poller
 
@@ -39,7 +39,7 @@ SAFE = {
 }
 
 
-class Server(ThreadingHTTPServer):
+class MonitorServer(ThreadingHTTPServer):
     """The monitor's HTTP server.
 
     Args:
@@ -61,15 +61,15 @@ class Server(ThreadingHTTPServer):
         poller: Poller,
         login: SecretStr | None,
         docs: DataDocs | None = None,
-        site: Site | None = None,
+        site: MonitorSite | None = None,
     ) -> None:
-        site = site or Site(poller)
+        site = site or MonitorSite(poller)
         docs = docs and replace(docs, shows_samples=bool(login))
         host, _, port = listen.rpartition(":")
         if not host or not port.isdigit():
             raise errors.SettingsError("listen", listen, "invalid address", "Use host:port, such as 127.0.0.1:9464.")
         try:
-            super().__init__((host.strip("[]"), int(port)), partial(_Handler, site, docs, login, host))
+            super().__init__((host.strip("[]"), int(port)), partial(_RequestHandler, site, docs, login, host))
         except (OSError, OverflowError) as exc:
             hint = "Choose another with --listen or TIERING_MONITOR_LISTEN."
             raise errors.SettingsError("listen", listen, str(exc), hint) from exc
@@ -80,12 +80,12 @@ class Server(ThreadingHTTPServer):
             log.exception("a page could not be rendered")
 
 
-class _Handler(BaseHTTPRequestHandler):
+class _RequestHandler(BaseHTTPRequestHandler):
     timeout = SECONDS_MAX
     server_version, sys_version = "tiering", ""
 
     def __init__(
-        self, site: Site, docs: DataDocs | None, login: SecretStr | None, host: str, *arguments: object
+        self, site: MonitorSite, docs: DataDocs | None, login: SecretStr | None, host: str, *arguments: object
     ) -> None:
         self._site, self._docs, self._login, self._host = site, docs, login, host
         super().__init__(*arguments)  # type: ignore[arg-type]
@@ -107,7 +107,7 @@ class _Handler(BaseHTTPRequestHandler):
         else:
             self._answer_page(self._site, self.path, SAFE["Content-Security-Policy"])
 
-    def _answer_page(self, pages: Site | DataDocs, target: str, policy: str) -> None:
+    def _answer_page(self, pages: MonitorSite | DataDocs, target: str, policy: str) -> None:
         try:
             status, (kind, content) = HTTPStatus.OK, pages.get(target)
         except errors.TieringError as exc:

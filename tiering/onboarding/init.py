@@ -22,18 +22,18 @@ from tiering.lifecycle.row_obstacles import obstacles_of
 from tiering.model import Dataset, Span, TimeFormat
 from tiering.model.document_time import TimeField
 from tiering.onboarding.plan import candidates as plan
-from tiering.onboarding.plan.candidates import Candidate, Finding, TimeColumn
+from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate, TimeColumn
 from tiering.onboarding.plan.draft import CLASS, trial
 from tiering.onboarding.stores import sampling
-from tiering.onboarding.stores.reflection import Reflection, reflected
+from tiering.onboarding.stores.reflection import DatabaseReflection, reflected
 from tiering.policy.parser import parse_policies
 from tiering.policy.spans import unit_of
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.postgres.connection import Postgres, mapped
 from tiering.stores.postgres.rows.catalog import moves_by_rows, references
 from tiering.stores.postgres.rows.children import hot_columns
 
-_NO_TIME = Finding(
+_NO_TIME = CandidateFinding(
     "nothing in it looks like the time at which a row was created", "If a column is, add it by hand.", True
 )
 
@@ -45,7 +45,7 @@ def inspect(
     size_bytes_min: int,
     zone: str,
     progress: Callable[[str, int], None] = lambda name, total: None,
-) -> list[Candidate]:
+) -> list[TieringCandidate]:
     """Inspect the tables and collections in `only`, or else all of at least that size. The largest comes first.
 
     `zone` is proposed for times that have none.
@@ -55,7 +55,7 @@ def inspect(
     """
     with ExitStack() as stack:
         database = stack.enter_context(reflected(Postgres(postgres_url, "hot PostgreSQL"))) if postgres_url else None
-        server = stack.enter_context(closing(Documents(mongo_url, "hot MongoDB"))) if mongo_url else None
+        server = stack.enter_context(closing(MongoDatabase(mongo_url, "hot MongoDB"))) if mongo_url else None
         every = [
             *(database.tables.values() if database else ()),
             *(sampling.list_collections(server) if server else ()),
@@ -75,18 +75,18 @@ def inspect(
     return [one for one in chosen if one.name not in inspection.children]
 
 
-def _names(candidate: Candidate) -> set[str]:
+def _names(candidate: TieringCandidate) -> set[str]:
     return {candidate.name, candidate.name.split(".", 1)[-1]} if candidate.kind == "table" else {candidate.name}
 
 
 @contextmanager
-def _reporting(candidate: Candidate) -> Iterator[None]:
+def _reporting(candidate: TieringCandidate) -> Iterator[None]:
     """Turn an error that concerns one candidate, such as a missing right, into a finding."""
     try:
         with mapped("inspect", candidate.name):
             yield
     except (errors.PermanentError, errors.CommitConflict) as exc:
-        candidate.findings.append(Finding(exc.cause, exc.hint, True))
+        candidate.findings.append(CandidateFinding(exc.cause, exc.hint, True))
 
 
 @dataclass
@@ -97,7 +97,7 @@ class _Inspection:
     names: set[str] = field(default_factory=set)
     children: set[str] = field(default_factory=set)
 
-    def table(self, database: Reflection, candidate: Candidate) -> None:
+    def table(self, database: DatabaseReflection, candidate: TieringCandidate) -> None:
         """Draft a table's dataset with those of its children, and list their findings."""
         found, dimension = list(database.time_columns(candidate.name)), database.dimension(candidate.name)
         times = [column for column in found if column.name == dimension] or plan.rank_times(found)
@@ -106,7 +106,7 @@ class _Inspection:
             return
         if not (key := database.structure(candidate.name).key):
             remedy = "Write the columns that identify a row as `key`."
-            candidate.findings.append(Finding("it has no primary key or unique index", remedy, True))
+            candidate.findings.append(CandidateFinding("it has no primary key or unique index", remedy, True))
         self._draft(candidate, times[0], key or [times[0].name])
         self._add_children(database, candidate)
         datasets = parse_policies(trial(candidate), "the draft").datasets
@@ -116,7 +116,7 @@ class _Inspection:
         for member, dataset in zip(candidate.family, datasets, strict=True):
             member.findings += dict.fromkeys(_table_findings(database, dataset))
 
-    def collection(self, server: Documents, candidate: Candidate) -> None:
+    def collection(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
         """Draft a collection's dataset, and list its findings."""
         documents, indexes = sampling.sample(server, candidate.name), server.indexes(candidate.name)
         times = plan.rank_times(list(_time_fields(documents, {next(iter(index["key"])) for index in indexes})))
@@ -132,20 +132,20 @@ class _Inspection:
         self._conclude(candidate, times)
         candidate.findings += _collection_findings(candidate.name, time.name, indexes, sampling.list_options(server))
 
-    def _name(self, candidate: Candidate) -> None:
+    def _name(self, candidate: TieringCandidate) -> None:
         candidate.dataset = plan.dataset_name(candidate.name, self.names)
         self.names.add(candidate.dataset)
 
-    def _draft(self, candidate: Candidate, time: TimeColumn, key: list[str]) -> None:
+    def _draft(self, candidate: TieringCandidate, time: TimeColumn, key: list[str]) -> None:
         self._name(candidate)
         source = {"class": CLASS, candidate.kind: candidate.name}
         candidate.entry = {**source, **plan.time_entry(time, self.zone), "key": key, "unit": "1mo"}
 
-    def _conclude(self, candidate: Candidate, times: Sequence[TimeColumn]) -> None:
+    def _conclude(self, candidate: TieringCandidate, times: Sequence[TimeColumn]) -> None:
         candidate.entry["unit"] = str(plan.unit_length(candidate))
         candidate.findings += plan.time_findings(candidate, times, self.zone)
 
-    def _add_children(self, database: Reflection, parent: Candidate) -> None:
+    def _add_children(self, database: DatabaseReflection, parent: TieringCandidate) -> None:
         """Add the tables that evidently belong to it: they have no time, and cascade from it or refer to no other."""
         for name in (one.table for one in references(database.connection, parent.name)):
             if name in self.children or name not in database.tables or database.dimension(name):
@@ -161,44 +161,48 @@ class _Inspection:
                 self._add_children(database, child)
 
 
-def _table_findings(database: Reflection, dataset: Dataset) -> Iterator[Finding]:
+def _table_findings(database: DatabaseReflection, dataset: Dataset) -> Iterator[CandidateFinding]:
     connection, structure = database.connection, database.structure(dataset.table)
     columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
-    yield from (Finding(*problem, True) for problem in find_problems(connection, dataset, columns))
+    yield from (CandidateFinding(*problem, True) for problem in find_problems(connection, dataset, columns))
     if moves_by_rows(connection, dataset):
-        yield from (Finding(one.cause, one.remedy, one.is_blocking) for one in obstacles_of(connection, dataset))
+        yield from (
+            CandidateFinding(one.cause, one.remedy, one.is_blocking) for one in obstacles_of(connection, dataset)
+        )
     if not dataset.parent:
-        yield from (Finding(*problem) for problem in find_unmovable(connection, dataset))
+        yield from (CandidateFinding(*problem) for problem in find_unmovable(connection, dataset))
     yield from _views(database.views(dataset.table))
     yield from _unique([name for name, columns in structure.unique.items() if dataset.time_column not in columns])
     if parents := sorted({table for table, _ in structure.parents} - {dataset.parent and dataset.parent.table}):
         remedy = "A row cannot come back while the row that it refers to is missing."
-        yield Finding(f"its foreign keys to {', '.join(parents)} will not cover rows that have moved", remedy)
+        yield CandidateFinding(f"its foreign keys to {', '.join(parents)} will not cover rows that have moved", remedy)
 
 
 def _collection_findings(
     name: str, time: str, indexes: Sequence[Mapping[str, Any]], options: Mapping[str, Mapping[str, Any]]
-) -> Iterator[Finding]:
+) -> Iterator[CandidateFinding]:
     for kind in (kind for kind in ("capped", "timeseries") if options[name].get(kind)):
-        yield Finding(f"documents cannot be moved out of a {kind} collection", "Use an ordinary one.", True)
+        yield CandidateFinding(f"documents cannot be moved out of a {kind} collection", "Use an ordinary one.", True)
     for index in (index["name"] for index in indexes if "expireAfterSeconds" in index):
-        yield Finding(f"the TTL index {index} deletes only documents that have not moved", "Use `retention` instead.")
+        yield CandidateFinding(
+            f"the TTL index {index} deletes only documents that have not moved", "Use `retention` instead."
+        )
     if not any(list(index["key"]) == [time, "_id"] for index in indexes):
-        yield Finding(f"`tiering install` will build an index on ({time}, _id)")
+        yield CandidateFinding(f"`tiering install` will build an index on ({time}, _id)")
     yield from _views(sorted(view for view, given in options.items() if given.get("viewOn") == name))
     yield from _unique([index["name"] for index in indexes if index.get("unique")])
 
 
-def _views(names: Sequence[str]) -> Iterator[Finding]:
+def _views(names: Sequence[str]) -> Iterator[CandidateFinding]:
     if names:
         remedy = "Run reports over all history with `tiering query`."
-        yield Finding(f"views will not show rows that have moved: {', '.join(names)}", remedy)
+        yield CandidateFinding(f"views will not show rows that have moved: {', '.join(names)}", remedy)
 
 
-def _unique(names: Sequence[str]) -> Iterator[Finding]:
+def _unique(names: Sequence[str]) -> Iterator[CandidateFinding]:
     if names:
         remedy = "A row cannot come back while another has its value."
-        yield Finding(f"unique indexes will not cover rows that have moved: {', '.join(names)}", remedy)
+        yield CandidateFinding(f"unique indexes will not cover rows that have moved: {', '.join(names)}", remedy)
 
 
 def _time_fields(documents: Sequence[Mapping[str, Any]], indexed: Collection[str]) -> Iterator[TimeColumn]:

@@ -19,7 +19,7 @@ from tiering.lifecycle.cancel import cancel
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents import rehydrate
 from tiering.lifecycle.survey import read_grid
-from tiering.lifecycle.work import Work, retrying
+from tiering.lifecycle.work import MoveContext, retrying
 from tiering.model import Dataset, Form, Tier, Unit
 from tiering.onboarding import untier_documents, untier_tables
 from tiering.onboarding.stores import ledger
@@ -44,7 +44,7 @@ _patiently = retrying(errors.LeaseHeld, errors.CommitConflict, attempts=30, paus
 
 
 @dataclass(frozen=True, slots=True)
-class Away:
+class TieredUnit:
     """A unit whose rows are outside the application's table or collection.
 
     Attributes:
@@ -60,17 +60,17 @@ class Away:
 
 def list_away(
     stores: Stores, dataset: Dataset, begin: datetime | None = None, end: datetime | None = None
-) -> list[Away]:
+) -> list[TieredUnit]:
     """List what `untier` would bring back, oldest first, and children before their parent. Read-only."""
     _require_request(dataset, begin, end)
     for member in dataset.family:
         require_definition(stores, member, is_untier=True)
-    found: list[Away] = []
+    found: list[TieredUnit] = []
     for member in reversed(dataset.family):
-        units = {m.unit.begin: Away(m.unit, SEALED, 0) for m in stores.ledger.moves(member.name, OPEN_STATES)}
+        units = {m.unit.begin: TieredUnit(m.unit, SEALED, 0) for m in stores.ledger.moves(member.name, OPEN_STATES)}
         if member.form is Form.TABLE:
-            units |= {u.begin: Away(u, SEALED, count) for u, count in untier_tables.list_sealed(stores, member)}
-        units |= {r.unit.begin: Away(r.unit, r.tier, r.row_count) for r in _stored(stores, member)}
+            units |= {u.begin: TieredUnit(u, SEALED, count) for u, count in untier_tables.list_sealed(stores, member)}
+        units |= {r.unit.begin: TieredUnit(r.unit, r.tier, r.row_count) for r in _stored(stores, member)}
         found += units.values()
     wanted = [(begin or EARLIEST, end or LATEST)]
     return sorted((one for one in found if overlaps(one.unit.begin, one.unit.end, wanted)), key=lambda a: a.unit.begin)
@@ -84,7 +84,7 @@ def untier(
     now: datetime,
     actor: str,
     progress: Callable[[str, int], None] = lambda unit, total: None,
-) -> list[Away]:
+) -> list[TieredUnit]:
     """Bring back the units that overlap `[begin, end)`, with their children. Can be killed and repeated.
 
     A unit that cannot come back stays readable and has a `problem` in the result. The others go on.
@@ -160,8 +160,8 @@ def _set_kept(
 
 
 def _bring_back(
-    stores: Stores, units: Sequence[Away], now: datetime, actor: str, progress: Callable[[str, int], None]
-) -> Iterator[Away]:
+    stores: Stores, units: Sequence[TieredUnit], now: datetime, actor: str, progress: Callable[[str, int], None]
+) -> Iterator[TieredUnit]:
     stuck: dict[datetime, str] = {}
     for one in units:
         dataset, problem = lifecycle.dataset_named(stores, one.unit.dataset), ""
@@ -188,7 +188,7 @@ def _end_move(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor
     with stores.warm.transaction("untier", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if move_id := trash.block_moves(connection, unit, "untier"):
             trash.take_leases(connection, unit, [move_id], "untier")
-            work = Work(stores, dataset, stores.ledger.move(move_id), now, actor)
+            work = MoveContext(stores, dataset, stores.ledger.move(move_id), now, actor)
             cancel(work, connection, "an untier")
             if dataset.form is Form.DOCUMENTS and not stores.ledger.unit(dataset.name, unit.begin):
                 untier_documents.trash_warm(work, connection)
@@ -207,7 +207,7 @@ def _recall(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: 
         if old is None or old.tier is Tier.EXPIRED:
             return
         readable.require_readable(stores, old, now)
-        work = Work(stores, dataset, ledger.record_untier(connection, old), now, actor)
+        work = MoveContext(stores, dataset, ledger.record_untier(connection, old), now, actor)
         with effects.copied(work, connection, old):
             if old.tier is Tier.COLD:
                 lake_file.withdraw(work, connection, old)

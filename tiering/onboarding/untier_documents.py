@@ -14,10 +14,10 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents.trash import trash_location
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, State, Tier, Transition, Unit
 from tiering.onboarding.plan.verify import require_returned
-from tiering.onboarding.stores.journal import Journal, forget_journal
+from tiering.onboarding.stores.journal import InsertJournal, forget_journal
 from tiering.onboarding.untier_effects import UntierEffects
 from tiering.stores.bson.batches import hash_batches
 from tiering.stores.ledger.records import UnitRecord
@@ -42,7 +42,7 @@ class DocumentUntier(UntierEffects):
                 raise errors.SchemaMismatch("untier into", dataset.hot_collection, cause, "Drop the index first.")
 
     @contextmanager
-    def copied(self, work: Work, connection: Connection, old: UnitRecord) -> Iterator[None]:
+    def copied(self, work: MoveContext, connection: Connection, old: UnitRecord) -> Iterator[None]:
         """Insert the unit's documents, and then run the body.
 
         Raises:
@@ -53,7 +53,7 @@ class DocumentUntier(UntierEffects):
         if old.tier is Tier.COLD and old.fingerprint:
             found = hash_batches(documents.file_batches(stores, dataset, old))
             require_returned(old.unit, old.row_count, old.fingerprint, found)
-        journal = Journal(stores.hot_documents, dataset.hot_collection, old.unit, _history(work))
+        journal = InsertJournal(stores.hot_documents, dataset.hot_collection, old.unit, _history(work))
         for batch in documents.warm_of(work).read(old.unit):  # in a cold unit, those that changed during the export
             journal.insert_once(batch)
         if old.tier is Tier.COLD:
@@ -62,7 +62,7 @@ class DocumentUntier(UntierEffects):
                 journal.insert_once(documents.unseen(batch, gone))
         yield
 
-    def retire(self, work: Work, connection: Connection, old: UnitRecord) -> None:
+    def retire(self, work: MoveContext, connection: Connection, old: UnitRecord) -> None:
         """Hand the unit's warm documents to the sweep."""
         clear_superseded(connection, old.unit)
         trash_warm(work, connection)
@@ -73,12 +73,12 @@ class DocumentUntier(UntierEffects):
         return ""
 
 
-def _history(work: Work) -> int:
+def _history(work: MoveContext) -> int:
     """Return the last move that took documents from the hot collection. It voids the journal of earlier attempts."""
     moves = work.stores.ledger.moves(work.dataset.name, tuple(State), work.unit.begin)
     return max((m.move_id for m in moves if m.transition in (Transition.HOT_TO_WARM, Transition.MERGE)), default=0)
 
 
-def trash_warm(work: Work, connection: Connection) -> None:
+def trash_warm(work: MoveContext, connection: Connection) -> None:
     """Record the unit's range of the warm collection as trash. Readers ignore it while the unit is hot."""
     work.trash(connection, "documents", trash_location(documents.warm_of(work), "warm", work.unit))

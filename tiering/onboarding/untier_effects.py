@@ -7,7 +7,7 @@ from typing import Protocol
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
@@ -22,10 +22,10 @@ class UntierEffects(Protocol):
     def prepare(self, stores: Stores, dataset: Dataset) -> None:
         """Make the hot store ready for the rows, or raise why it cannot take them."""
 
-    def copied(self, work: Work, connection: Connection, old: UnitRecord) -> AbstractContextManager[None]:
+    def copied(self, work: MoveContext, connection: Connection, old: UnitRecord) -> AbstractContextManager[None]:
         """Copy the unit to the hot store and verify it, around a block that withdraws it from the lake."""
 
-    def retire(self, work: Work, connection: Connection, old: UnitRecord) -> None:
+    def retire(self, work: MoveContext, connection: Connection, old: UnitRecord) -> None:
         """Put the unit's warm copy in the trash."""
 
     def finish(self, stores: Stores, dataset: Dataset, unit: Unit) -> str:

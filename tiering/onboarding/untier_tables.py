@@ -16,7 +16,7 @@ from tiering.lifecycle.stored_rows import same_key
 from tiering.lifecycle.tables.detach import follow
 from tiering.lifecycle.tables.reattach import reattach
 from tiering.lifecycle.tables.undo import in_hot
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.onboarding.plan.verify import require_returned
 from tiering.onboarding.stores import ledger
@@ -67,7 +67,7 @@ class TableUntier(UntierEffects):
         follow(stores, dataset)
 
     @contextmanager
-    def copied(self, work: Work, connection: Connection, old: UnitRecord) -> Iterator[None]:
+    def copied(self, work: MoveContext, connection: Connection, old: UnitRecord) -> Iterator[None]:
         """Load and verify the unit, run the body, and only then take the locks that make the copy its sealed table.
 
         Raises:
@@ -97,7 +97,7 @@ class TableUntier(UntierEffects):
             tables.rename(hot, stage, table)
             tables.attach(hot, parent, table, old.unit, dataset)
 
-    def retire(self, work: Work, connection: Connection, old: UnitRecord) -> None:
+    def retire(self, work: MoveContext, connection: Connection, old: UnitRecord) -> None:
         """Move the unit's warm table to the trash."""
         if old.tier is Tier.WARM:
             work.trash_partition(connection, old, "warm")
@@ -112,7 +112,7 @@ class TableUntier(UntierEffects):
         return (give_back(stores, dataset, table) if is_by_rows else reattach(stores, dataset, unit, table)).problem
 
 
-def _load_cold(work: Work, hot: Connection, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
+def _load_cold(work: MoveContext, hot: Connection, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
     with lake_file.fetched(work.stores, old) as file:
         known = columns_in(file, columns)
         for added in (column for column in columns if column.name not in {one.name for one in known}):
@@ -125,7 +125,7 @@ def _load_cold(work: Work, hot: Connection, old: UnitRecord, stage: str, columns
             require_returned(old.unit, old.row_count, expected, loaded)
 
 
-def _load_warm(work: Work, hot: Connection, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
+def _load_warm(work: MoveContext, hot: Connection, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
     stores, key = work.stores, work.dataset.key
     with closing(stores.warm.connect(f"untier {old.unit}")) as warm, mapped("untier", str(old.unit)):
         rows = stores.warm_tables.relation(warm, work.dataset, old, columns)

@@ -11,7 +11,7 @@ from functools import cached_property
 
 from tiering import errors
 from tiering.backup.vault.encrypted import Vault
-from tiering.originals.plan import PART_BYTES, WITHHELD, Original, Ref
+from tiering.originals.plan import PART_BYTES, WITHHELD, Original, VersionReference
 from tiering.originals.stores.documents import identity_of, split_documents
 from tiering.stores.opening import Stores
 
@@ -21,7 +21,7 @@ OBJECT_BYTES_MAX = PART_BYTES + (17 << 20)
 """A part, whose last document may have MongoDB's maximum size."""
 
 
-class Confidential:
+class ConfidentialObjects:
     """The vault's objects of originals. The vault is opened on first use."""
 
     def __init__(self, stores: Stores) -> None:
@@ -56,9 +56,9 @@ class Confidential:
                 self.vault.put(name, b"".join(one.document for one in those))
             yield from (Original(one.ref._replace(vault=name), b"") for one in those)
 
-    def read(self, refs: Iterable[Ref]) -> Iterator[Original]:
+    def read(self, refs: Iterable[VersionReference]) -> Iterator[Original]:
         """Yield those of these versions whose objects exist. Raises SettingsError without the backup key."""
-        by_object = defaultdict[str, dict[str, Ref]](dict)
+        by_object = defaultdict[str, dict[str, VersionReference]](dict)
         for ref in refs:
             if ref.vault:
                 by_object[ref.vault][ref.id] = ref

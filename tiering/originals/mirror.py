@@ -15,22 +15,22 @@ from typing import Any
 from tiering import errors
 from tiering.lifecycle import erased
 from tiering.originals import table
-from tiering.originals.plan import DELETED, WITHHELD, Layout, Original, digest_of, in_parts, size_of
+from tiering.originals.plan import DELETED, WITHHELD, CollectionLayout, Original, digest_of, in_parts, size_of
 from tiering.originals.store import Originals
 from tiering.originals.stores import ledger
 from tiering.originals.stores.documents import identity_of
-from tiering.originals.stores.index import Index
-from tiering.originals.stores.server import RESTORES, Server, decode_shape, encode_shape
+from tiering.originals.stores.index import VersionIndex
+from tiering.originals.stores.server import RESTORES, SourceServer, decode_shape, encode_shape
 from tiering.policy.spans import EPOCH
-from tiering.query.engine import Bound
-from tiering.stores.mongo.server.connection import Shape, split_namespace
+from tiering.query.engine import BoundFilter
+from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
 
 CATALOG = "$catalog"
 """The namespace that has the definition of each collection and view. It is saved after their documents."""
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class CollectionRequest:
     """How to read a collection.
 
     Attributes:
@@ -38,13 +38,13 @@ class Wanted:
         is_retained: the documents stay in the index, for the caller to read.
     """
 
-    layout: Layout
+    layout: CollectionLayout
     only: Mapping[str, Any] | None = None
     is_retained: bool = False
 
 
 @dataclass(slots=True)
-class Mirrored:
+class MirrorCounts:
     """Counts of documents.
 
     Attributes:
@@ -62,28 +62,28 @@ class Mirrored:
     lost: int = 0
 
 
-def read_catalog(store: Originals, index: Index, now: datetime) -> dict[str, Shape]:
+def read_catalog(store: Originals, index: VersionIndex, now: datetime) -> dict[str, CollectionShape]:
     """Return the definitions that the last complete run saved, by namespace."""
-    bounds = [Bound("namespace", "=", (CATALOG,)), Bound("ts", "<=", (EPOCH,))]
+    bounds = [BoundFilter("namespace", "=", (CATALOG,)), BoundFilter("ts", "<=", (EPOCH,))]
     index.add_stored(table.read_refs(store.stores, store.dataset, bounds, now))
     shapes = (decode_shape(one.document) for one in store.fetch(CATALOG, index.unseen(CATALOG), now))
     return {shape.namespace: shape for shape in shapes}
 
 
-def load_index(store: Originals, index: Index, namespaces: Collection[str], now: datetime) -> None:
+def load_index(store: Originals, index: VersionIndex, namespaces: Collection[str], now: datetime) -> None:
     """Add all rows of some collections to the index, with one query."""
     if namespaces:
-        bounds = [Bound("namespace", "=", tuple(namespaces))]
+        bounds = [BoundFilter("namespace", "=", tuple(namespaces))]
         index.add_stored(table.read_refs(store.stores, store.dataset, bounds, now))
 
 
-def uuids_of(shapes: Iterable[Shape], database: str | None = None) -> set[str]:
+def uuids_of(shapes: Iterable[CollectionShape], database: str | None = None) -> set[str]:
     """Return the UUIDs of the collections of a database, or of all."""
     return {shape.uuid for shape in shapes if shape.uuid and database in (None, shape.database)}
 
 
 @dataclass
-class Mirror:
+class OriginalsMirror:
     """One run. Unless it `is_dry`, the caller holds the lock `writing`. It can be killed and repeated.
 
     Attributes:
@@ -91,8 +91,8 @@ class Mirror:
     """
 
     store: Originals
-    server: Server
-    index: Index
+    server: SourceServer
+    index: VersionIndex
     now: datetime
     progress: Callable[[int, str], None]
     is_dry: bool = False
@@ -100,7 +100,7 @@ class Mirror:
     def __post_init__(self) -> None:
         self.known = read_catalog(self.store, self.index, self.now)
         self.present = {shape.namespace: shape for shape in self.server.shapes()}
-        self._registry, self._counts = erased.registry(self.store.stores), Mirrored()
+        self._registry, self._counts = erased.registry(self.store.stores), MirrorCounts()
 
     def namespaces(self) -> list[str]:
         """List the collections that the server's chosen databases have, or had at the last run."""
@@ -127,7 +127,7 @@ class Mirror:
                 )
                 raise errors.PermanentError("follow", name, "it has none of the collections that were followed", hint)
 
-    def run(self, wanted: Mapping[str, Wanted]) -> Mirrored:
+    def run(self, wanted: Mapping[str, CollectionRequest]) -> MirrorCounts:
         """Save what is new or changed in these collections, mark what is gone, and then save the definitions."""
         if ledger.has_trimmed(self.store.stores):
             self.server.require_stubs_readable()
@@ -135,7 +135,7 @@ class Mirror:
         load_index(self.store, self.index, whole, self.now)
         for namespace, how in wanted.items():
             self._read(namespace, how)
-        counts, self._counts = self._counts, Mirrored()
+        counts, self._counts = self._counts, MirrorCounts()
         if not self.is_dry:
             if not uuids_of(self.present.values()) <= uuids_of(self.server.shapes()):
                 raise errors.StoreUnavailable("follow", self.server.name, "a collection was dropped meanwhile")
@@ -143,8 +143,12 @@ class Mirror:
                 if count := self._mark_deleted(namespace, wanted[namespace].layout):
                     counts.deleted[split_namespace(namespace)[1]] += count
             others = [shape for shape in self.known.values() if shape.database not in self.server.names]
-            self._take(CATALOG, Wanted(Layout()), list(map(encode_shape, [*others, *self.present.values()])))
-            self._mark_deleted(CATALOG, Layout())
+            self._take(
+                CATALOG,
+                CollectionRequest(CollectionLayout()),
+                list(map(encode_shape, [*others, *self.present.values()])),
+            )
+            self._mark_deleted(CATALOG, CollectionLayout())
         return counts
 
     def retain_deleted(self, namespace: str, after: int) -> None:
@@ -154,7 +158,7 @@ class Mirror:
             found = self.store.find(namespace, part, self.now)
             self.index.add_deleted(namespace, {one.ref.id: one.document for one in found})
 
-    def _read(self, namespace: str, how: Wanted) -> None:
+    def _read(self, namespace: str, how: CollectionRequest) -> None:
         if namespace not in self.present or self.present[namespace].kind != "collection":
             return
         if not how.only:
@@ -172,7 +176,7 @@ class Mirror:
             rows = [Original(ref._replace(version=WITHHELD), b"") for ref in lost if ref.id not in older]
             self._write(namespace, how.layout, rows)
 
-    def _take(self, namespace: str, how: Wanted, part: Sequence[bytes]) -> None:
+    def _take(self, namespace: str, how: CollectionRequest, part: Sequence[bytes]) -> None:
         """Save those documents whose last stored version is another."""
         store, counts = self.store, self._counts
         by_id = {identity_of(document): document for document in part}
@@ -198,7 +202,7 @@ class Mirror:
         self.index.add_seen(namespace, by_id if how.is_retained else dict.fromkeys(by_id))
         self.progress(len(part), f"originals of {namespace}")
 
-    def _mark_deleted(self, namespace: str, layout: Layout) -> int:
+    def _mark_deleted(self, namespace: str, layout: CollectionLayout) -> int:
         marks = (ref._replace(version=DELETED, size=0, vault=None) for ref in self.index.unseen(namespace))
         count = 0
         for part in in_parts(marks, size_of):
@@ -207,7 +211,7 @@ class Mirror:
             count += len(part)
         return count
 
-    def _write(self, namespace: str, layout: Layout, rows: Sequence[Original]) -> int:
+    def _write(self, namespace: str, layout: CollectionLayout, rows: Sequence[Original]) -> int:
         if self.is_dry or not rows:
             return 0
         return table.write(self.store.stores, self.store.dataset, namespace, rows, keeps_older=bool(layout.time))

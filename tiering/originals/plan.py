@@ -31,7 +31,7 @@ _SECRET = re.compile(r"(?i:passw|secret(?!ar)|api[_-]?key|private_?key|credentia
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class CollectionLayout:
     """How the documents of a collection are stored. Fields are dotted paths; of several, the first present counts.
 
     Attributes:
@@ -49,7 +49,7 @@ class Layout:
     is_confidential: bool = False
 
 
-class Ref(NamedTuple):
+class VersionReference(NamedTuple):
     """Names one version of a document, and says where it is stored.
 
     Attributes:
@@ -70,7 +70,7 @@ class Ref(NamedTuple):
 class Original(NamedTuple):
     """One version of a document, with its BSON."""
 
-    ref: Ref
+    ref: VersionReference
     document: bytes
 
 
@@ -79,13 +79,13 @@ def digest_of(document: bytes) -> str:
     return hashlib.md5(document, usedforsecurity=False).hexdigest()
 
 
-def locate(layout: Layout, identity: str, values: Mapping[str, Any], document: bytes) -> Ref:
+def locate(layout: CollectionLayout, identity: str, values: Mapping[str, Any], document: bytes) -> VersionReference:
     """Place a document, given also as decoded `values`. If its time is unusable, that of its ObjectId counts."""
     at = (_instant(_first(values, (layout.time,))) or created_at(values) or UNDATED) if layout.time else EPOCH
     key, person = _first(values, layout.keys), _first(values, layout.subjects)
     subject = None if person is None else layout.aliases.get(str(person), str(person)).replace("\0", "\ufffd")
     series = storable(key) if isinstance(key, str) else ""
-    return Ref(series, at, identity, digest_of(document), len(document), subject)
+    return VersionReference(series, at, identity, digest_of(document), len(document), subject)
 
 
 def created_at(values: Mapping[str, Any]) -> datetime | None:
@@ -136,7 +136,7 @@ def _instant(value: Any) -> datetime | None:
     return value.astimezone(UTC) if value.tzinfo else value.replace(tzinfo=UTC)
 
 
-def size_of(ref: Ref) -> int:
+def size_of(ref: VersionReference) -> int:
     """Return the size of a version, for `in_parts`."""
     return ref.size
 
@@ -155,13 +155,13 @@ def in_parts(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T
         yield part
 
 
-def pack_refs(refs: Iterable[Ref]) -> bytes:
+def pack_refs(refs: Iterable[VersionReference]) -> bytes:
     """Serialise references, for the stub that stands for trimmed documents."""
     columns = zip(*((ref.key, ref.at.isoformat(), *ref[2:]) for ref in refs), strict=True)
     return zlib.compress(json.dumps(list(columns)).encode(), 1)
 
 
-def unpack_refs(packed: bytes) -> list[Ref]:
+def unpack_refs(packed: bytes) -> list[VersionReference]:
     """Deserialise the result of `pack_refs`."""
     rows = zip(*json.loads(zlib.decompress(packed)), strict=True)
-    return [Ref(key, datetime.fromisoformat(at), *rest) for key, at, *rest in rows]
+    return [VersionReference(key, datetime.fromisoformat(at), *rest) for key, at, *rest in rows]

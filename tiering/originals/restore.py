@@ -11,11 +11,11 @@ from tiering.lifecycle import erased
 from tiering.originals.mirror import load_index, read_catalog, uuids_of
 from tiering.originals.plan import WITHHELD, digest_of, in_parts, size_of
 from tiering.originals.store import Originals, writing
-from tiering.originals.stores.index import Index
-from tiering.originals.stores.server import STUBS, Server
+from tiering.originals.stores.index import VersionIndex
+from tiering.originals.stores.server import STUBS, SourceServer
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.mongo.server import dump
-from tiering.stores.mongo.server.connection import Shape
+from tiering.stores.mongo.server.connection import CollectionShape
 from tiering.stores.scratch_database import scratch_database
 
 LATE = ("expireAfterSeconds",)
@@ -23,7 +23,7 @@ LATE = ("expireAfterSeconds",)
 
 
 @dataclass(slots=True)
-class Restored:
+class RestoredCollection:
     """One restored collection or view.
 
     Attributes:
@@ -40,8 +40,12 @@ class Restored:
 
 
 def restore(
-    store: Originals, server: Server, expected: Collection[str], now: datetime, progress: Callable[[int, str], None]
-) -> list[Restored]:
+    store: Originals,
+    server: SourceServer,
+    expected: Collection[str],
+    now: datetime,
+    progress: Callable[[int, str], None],
+) -> list[RestoredCollection]:
     """Restore every kept database under its own name, without deleted documents and those of erased people.
 
     Each collection is read back and compared. A killed restore can be run again; nothing is ever dropped.
@@ -53,7 +57,7 @@ def restore(
         VerificationError: a collection does not contain exactly what was written.
     """
     with writing(store.stores), scratch_database(store.stores.scratch_dir) as scratch:
-        index = Index(scratch)
+        index = VersionIndex(scratch)
         shapes = read_catalog(store, index, now)
         server.names = sorted({shape.database for shape in shapes.values()})
         existing = _require_empty(server, shapes, expected)
@@ -63,7 +67,7 @@ def restore(
         server.record_restore(None)
         done = {}
         for name, shape in sorted(shapes.items()):
-            done[name] = Restored(name, shape.kind)
+            done[name] = RestoredCollection(name, shape.kind)
             if name not in existing:
                 dump.create(server, name, shape.options, late=LATE)
             if shape.kind == "collection":
@@ -75,7 +79,7 @@ def restore(
         return list(done.values())
 
 
-def _require_empty(server: Server, namespaces: Collection[str], expected: Collection[str]) -> set[str]:
+def _require_empty(server: SourceServer, namespaces: Collection[str], expected: Collection[str]) -> set[str]:
     """Check the target, and return the collections that an unfinished restore has created."""
     if not namespaces:
         hint = "`tiering adopt copy` or a round of `follow` must have finished."
@@ -92,7 +96,12 @@ def _require_empty(server: Server, namespaces: Collection[str], expected: Collec
 
 
 def _load(
-    store: Originals, server: Server, index: Index, done: Restored, now: datetime, progress: Callable[[int, str], None]
+    store: Originals,
+    server: SourceServer,
+    index: VersionIndex,
+    done: RestoredCollection,
+    now: datetime,
+    progress: Callable[[int, str], None],
 ) -> None:
     name, registry, checksum = done.namespace, erased.registry(store.stores), 0
     refs = (ref for ref in index.unseen(name) if not (ref.subject and registry.covers(ref.subject, ref.at)))
@@ -109,7 +118,7 @@ def _load(
         raise errors.VerificationError("restore", name, "it does not contain exactly the kept documents", hint)
 
 
-def _finish(server: Server, shape: Shape, done: Restored) -> None:
+def _finish(server: SourceServer, shape: CollectionShape, done: RestoredCollection) -> None:
     """Build the indexes. Following takes no snapshot, so a unique one can fail; that must not stop the others."""
     for definition in shape.indexes:
         try:

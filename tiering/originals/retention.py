@@ -9,7 +9,7 @@ from tiering.originals import table
 from tiering.originals.confidential import PREFIX
 from tiering.originals.store import Originals
 from tiering.originals.stores import ledger
-from tiering.query.engine import Bound
+from tiering.query.engine import BoundFilter
 
 
 def discard_unused(store: Originals, kept_for: timedelta, now: datetime) -> int:
@@ -20,7 +20,7 @@ def discard_unused(store: Originals, kept_for: timedelta, now: datetime) -> int:
     stores, vault = store.stores, store.confidential.vault
     if vault is None or marks.divergences(stores):
         return 0
-    used = {ref.vault for _, ref, _ in table.read_refs(stores, store.dataset, [Bound("vault", ">", ("",))], now)}
+    used = {ref.vault for _, ref, _ in table.read_refs(stores, store.dataset, [BoundFilter("vault", ">", ("",))], now)}
     before = ledger.read_value(stores, ledger.ALL, "unused") or {}
     since = {one.key: before.get(one.key, now.timestamp()) for one in vault.names(PREFIX) if one.key not in used}
     ledger.put_value(stores, ledger.ALL, "unused", since)

@@ -18,8 +18,17 @@ from tiering.model import Policies
 from tiering.model.originals import ORIGINALS, is_originals
 from tiering.model.text import plural
 from tiering.originals import table
-from tiering.originals.confidential import Confidential
-from tiering.originals.plan import Layout, Original, Ref, created_at, has_secret, in_parts, locate, size_of
+from tiering.originals.confidential import ConfidentialObjects
+from tiering.originals.plan import (
+    CollectionLayout,
+    Original,
+    VersionReference,
+    created_at,
+    has_secret,
+    in_parts,
+    locate,
+    size_of,
+)
 from tiering.originals.stores import ledger
 from tiering.originals.stores.documents import decoded, identity_of
 from tiering.schemas import SHIPPED
@@ -51,7 +60,7 @@ class Originals:
         dataset = stores.policies.dataset(ORIGINALS)
         if dataset is None or not has_originals(stores.policies):
             raise errors.BadArgument("use originals with", stores.policies.file, "it lacks their dataset", HOW_TO_ADD)
-        self.stores, self.dataset, self.confidential = stores, dataset, Confidential(stores)
+        self.stores, self.dataset, self.confidential = stores, dataset, ConfidentialObjects(stores)
 
     def install(self) -> None:
         """Create the dataset's tables, unless they exist."""
@@ -63,7 +72,9 @@ class Originals:
         with self.stores.hot.transaction("inspect", ORIGINALS, read_only=True) as connection:
             return partitions.exists(connection, self.dataset.hot_table)
 
-    def keep(self, namespace: str, layout: Layout, documents: Iterable[bytes], now: datetime) -> list[Original]:
+    def keep(
+        self, namespace: str, layout: CollectionLayout, documents: Iterable[bytes], now: datetime
+    ) -> list[Original]:
         """Save documents unless they are stored, and return those that were read back byte for byte, in order.
 
         Only these may be trimmed. Confidential documents and those of erased people are never among them.
@@ -84,7 +95,7 @@ class Originals:
             kept += [back[one.document] for one in given if one.document in back]
         return kept
 
-    def fetch(self, namespace: str, refs: Iterable[Ref], now: datetime) -> Iterator[Original]:
+    def fetch(self, namespace: str, refs: Iterable[VersionReference], now: datetime) -> Iterator[Original]:
         """Yield exactly these versions, except those of erased people, in no order and in bounded memory.
 
         Raises:
@@ -100,7 +111,7 @@ class Originals:
             hint = "Restore PostgreSQL to a later time, or `tiering undo` the delete that removed them."
             raise errors.VerificationError("read", namespace, f"no tier has {plural(lost, 'original')}", hint)
 
-    def find(self, namespace: str, part: Sequence[Ref], now: datetime) -> list[Original]:
+    def find(self, namespace: str, part: Sequence[VersionReference], now: datetime) -> list[Original]:
         """Return those versions of one part that are stored and intact, in the order of `_id`."""
         found = list(self.confidential.read(part))
         if plain := [ref for ref in part if not ref.vault]:
@@ -108,7 +119,7 @@ class Originals:
         return sorted(found, key=lambda one: one.ref.id)
 
     def sort_out(
-        self, layout: Layout, documents: Iterable[bytes], registry: ErasureRegistry
+        self, layout: CollectionLayout, documents: Iterable[bytes], registry: ErasureRegistry
     ) -> tuple[list[Original], list[Original]]:
         """Locate documents. Return the ordinary and the confidential ones, without those of erased people."""
         ordinary, confidential = [], []

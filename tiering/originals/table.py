@@ -13,10 +13,10 @@ from tiering.lifecycle import install
 from tiering.lifecycle.columns import read_layout
 from tiering.lifecycle.survey import read_grid
 from tiering.model import Dataset
-from tiering.originals.plan import DELETED, Original, Ref, digest_of
+from tiering.originals.plan import DELETED, Original, VersionReference, digest_of
 from tiering.policy.spans import EPOCH
 from tiering.query.api import stored_view
-from tiering.query.engine import Bound, Scan, literal, quoted
+from tiering.query.engine import BoundFilter, DatasetScan, literal, quoted
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
@@ -66,25 +66,27 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
     return (saved_at - EPOCH) // timedelta(microseconds=1)
 
 
-def around(namespace: str, refs: Sequence[Ref]) -> list[Bound]:
+def around(namespace: str, refs: Sequence[VersionReference]) -> list[BoundFilter]:
     """Return bounds that include the rows of these references, and few others."""
     times = [ref.at for ref in refs]
     listed = {"namespace": {namespace}, "series": {ref.key for ref in refs}, "id": {ref.id for ref in refs}}
-    bounds = [Bound(name, "=", tuple(values)) for name, values in listed.items() if len(values) <= VALUES_LISTED_MAX]
-    return [*bounds, Bound("ts", ">=", (min(times),)), Bound("ts", "<=", (max(times),))]
+    bounds = [
+        BoundFilter(name, "=", tuple(values)) for name, values in listed.items() if len(values) <= VALUES_LISTED_MAX
+    ]
+    return [*bounds, BoundFilter("ts", ">=", (min(times),)), BoundFilter("ts", "<=", (max(times),))]
 
 
 def read_refs(
-    stores: Stores, dataset: Dataset, bounds: Sequence[Bound], now: datetime, ids: Sequence[str] = ()
-) -> Iterator[tuple[str, Ref, int]]:
+    stores: Stores, dataset: Dataset, bounds: Sequence[BoundFilter], now: datetime, ids: Sequence[str] = ()
+) -> Iterator[tuple[str, VersionReference, int]]:
     """Yield the namespace, reference and time of saving, in microseconds, of the rows within bounds in any tier."""
     listed = f"namespace, epoch_us(saved_at), series, epoch_us(ts), id, {_VERSION}, size, subject, vault"
     for namespace, saved, key, at, *rest in _select(stores, dataset, listed, bounds, now, ("id", ids)):
-        yield namespace, Ref(key, EPOCH + timedelta(microseconds=at), *rest), saved
+        yield namespace, VersionReference(key, EPOCH + timedelta(microseconds=at), *rest), saved
 
 
 def read_documents(
-    stores: Stores, dataset: Dataset, namespace: str, refs: Sequence[Ref], now: datetime
+    stores: Stores, dataset: Dataset, namespace: str, refs: Sequence[VersionReference], now: datetime
 ) -> Iterator[Original]:
     """Yield those of these versions that are at their place in any tier and have their hash."""
     wanted = {(ref.key, ref.at, ref.version): ref for ref in refs}
@@ -99,13 +101,13 @@ def _select(
     stores: Stores,
     dataset: Dataset,
     listed: str,
-    bounds: Sequence[Bound],
+    bounds: Sequence[BoundFilter],
     now: datetime,
     among: tuple[str, Sequence[str]],
 ) -> Iterator[tuple[Any, ...]]:
     """Select rows within bounds. `among` is an expression and the values that it may have, if there are any."""
     columns = tuple(c for c in read_layout(stores, dataset).live if c.name != "document" or c.name in listed)
-    scan = Scan(dataset, columns, tuple(bounds), wants_exact=False, now=now)
+    scan = DatasetScan(dataset, columns, tuple(bounds), wants_exact=False, now=now)
     # Literals, because binding thousands of parameters takes longer than the query.
     tests = [
         f"{quoted(b.column)} {'IN' if b.operator == '=' else b.operator} ({','.join(map(literal, map(str, b.values)))})"

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
 
 from tiering.model.backup import BackupKind, BackupSchedule, BackupStrategy, StoreName, StoreStrategy
-from tiering.policy.reader import Key, read_sections
+from tiering.policy.reader import PolicyKey, read_sections
 
 SECTION = "backup_strategy"
 LOG = "log"
@@ -32,7 +32,7 @@ _WHEN = "Write `daily 02:00 UTC`, `every 4h` (from midnight UTC) or a list of th
 
 
 @dataclass(frozen=True, slots=True)
-class Due:
+class BackupDue:
     """The schedule status of one kind of backup.
 
     Attributes:
@@ -53,12 +53,12 @@ def parse_strategy(text: str, file: str) -> BackupStrategy:
     Raises:
         PolicyError: the section is invalid.
     """
-    at = Key(file, SECTION)
+    at = PolicyKey(file, SECTION)
     sections = read_sections(text, at)
     return read_strategy(sections[SECTION], at) if SECTION in sections else BackupStrategy(())
 
 
-def read_strategy(body: object, at: Key) -> BackupStrategy:
+def read_strategy(body: object, at: PolicyKey) -> BackupStrategy:
     """Validate the section's value."""
     stores = at.mapping(body, list(StoreName))
     if not stores:
@@ -66,7 +66,7 @@ def read_strategy(body: object, at: Key) -> BackupStrategy:
     return BackupStrategy(tuple(_store(StoreName(name), value, at / name) for name, value in stores.items()))
 
 
-def read_backup_window(document: Mapping[str, object], at: Key) -> timedelta:
+def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedelta:
     """Return how long a superseded object must stay in the lake, so that every backup of PostgreSQL finds it.
 
     That is the PITR window, if lake backups keep the object for the older full backups, and otherwise their retention.
@@ -83,7 +83,7 @@ def read_backup_window(document: Mapping[str, object], at: Key) -> timedelta:
     return max(database.log_window or timedelta(), longest_unprotected(lake))
 
 
-def _store(store: StoreName, body: object, at: Key) -> StoreStrategy:
+def _store(store: StoreName, body: object, at: PolicyKey) -> StoreStrategy:
     kinds = KINDS[store]
     fields = at.mapping(body, [*kinds, RETENTION, *([LOG] if store in LOGGED else [])])
     if BackupKind.FULL not in fields:
@@ -98,7 +98,7 @@ def _store(store: StoreName, body: object, at: Key) -> StoreStrategy:
     return StoreStrategy(store, schedules, {BackupKind(k): kept[k] for k in kept if k != LOG}, kept.get(LOG))
 
 
-def _schedule(kind: BackupKind, body: object, at: Key) -> BackupSchedule:
+def _schedule(kind: BackupKind, body: object, at: PolicyKey) -> BackupSchedule:
     texts = body if isinstance(body, list) else [body]
     times = {when for text in texts if text != ON_CHANGE for when in _times(text, at)}
     if not times:
@@ -106,7 +106,7 @@ def _schedule(kind: BackupKind, body: object, at: Key) -> BackupSchedule:
     return BackupSchedule(kind, tuple(sorted(times)), ON_CHANGE in texts)
 
 
-def _times(text: object, at: Key) -> set[time]:
+def _times(text: object, at: PolicyKey) -> set[time]:
     words = " ".join(text.split()) if isinstance(text, str) else ""
     if match := _DAILY.fullmatch(words):
         if match[3] != "UTC":
@@ -122,7 +122,7 @@ def _times(text: object, at: Key) -> set[time]:
     raise at.error(f"{text!r} is not a schedule", _WHEN)
 
 
-def _check_clashes(schedules: Iterable[BackupSchedule], at: Key) -> None:
+def _check_clashes(schedules: Iterable[BackupSchedule], at: PolicyKey) -> None:
     taken: dict[time, BackupKind] = {}
     for schedule in schedules:
         for when in schedule.times:
@@ -132,7 +132,7 @@ def _check_clashes(schedules: Iterable[BackupSchedule], at: Key) -> None:
             taken[when] = schedule.kind
 
 
-def _retention(body: object, kinds: list[str], at: Key) -> dict[str, timedelta]:
+def _retention(body: object, kinds: list[str], at: PolicyKey) -> dict[str, timedelta]:
     """Read the retention period of each kind. A single value applies to all kinds."""
     hint = f"Set a retention period for each of {', '.join(kinds)}."
     if body is None:
@@ -144,7 +144,7 @@ def _retention(body: object, kinds: list[str], at: Key) -> dict[str, timedelta]:
     return {kind: _length(lengths[kind], at / kind) for kind in kinds}
 
 
-def _check_retention(schedules: Iterable[BackupSchedule], kept: dict[str, timedelta], at: Key) -> None:
+def _check_retention(schedules: Iterable[BackupSchedule], kept: dict[str, timedelta], at: PolicyKey) -> None:
     full = kept[BackupKind.FULL]
     for kind, length in kept.items():
         if kind in (BackupKind.INCREMENTAL, LOG) and length > full:
@@ -158,7 +158,7 @@ def _check_retention(schedules: Iterable[BackupSchedule], kept: dict[str, timede
             raise (at / schedule.kind).error(f"{schedule.kind} backups would expire before the next one is taken")
 
 
-def _length(value: object, at: Key) -> timedelta:
+def _length(value: object, at: PolicyKey) -> timedelta:
     """Convert a calendar span using the longest months and years, so that a backup never expires early."""
     span = at.span(value)
     years, months = divmod(span.months, 12)
@@ -183,7 +183,7 @@ def longest_unprotected(strategy: StoreStrategy) -> timedelta:
 
 def due_next(
     strategy: StoreStrategy, begun: Iterable[tuple[BackupKind, datetime]], now: datetime, grace: timedelta
-) -> tuple[Due, ...]:
+) -> tuple[BackupDue, ...]:
     """Return, for each kind of backup, when the next one is due and whether the last one is missing.
 
     A backup is not overdue until `grace` after its scheduled time, because it may still be running.
@@ -195,7 +195,7 @@ def due_next(
         _, due = _around(schedule, now - grace)
         counts = (schedule.kind, BackupKind.FULL)
         is_overdue = not any(kind in counts and at >= due for kind, at in begun_backups)
-        upcoming.append(Due(strategy.store, schedule.kind, next_at, last, is_overdue))
+        upcoming.append(BackupDue(strategy.store, schedule.kind, next_at, last, is_overdue))
     return tuple(upcoming)
 
 

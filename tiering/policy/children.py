@@ -7,13 +7,13 @@ from dataclasses import replace
 from typing import Any
 
 from tiering.model import Dataset
-from tiering.policy.reader import Key
+from tiering.policy.reader import PolicyKey
 
 OWN = ("parent", "table", "key", "fingerprint", "suite", "sort", "acknowledge")
 """The keys that a child may have. It inherits the others."""
 
 
-def read_datasets(bodies: Mapping[Any, Any], read: Callable[[Any, Any], Dataset], at: Key) -> tuple[Dataset, ...]:
+def read_datasets(bodies: Mapping[Any, Any], read: Callable[[Any, Any], Dataset], at: PolicyKey) -> tuple[Dataset, ...]:
     """Read each dataset with `read`. A child follows its parent in the result, which is the order of their moves."""
     parents = {
         name: (at / name / "parent").one_of(body["parent"], list(map(str, bodies)), "dataset")
@@ -37,7 +37,7 @@ def read_datasets(bodies: Mapping[Any, Any], read: Callable[[Any, Any], Dataset]
     return datasets
 
 
-def _completed(body: Mapping[str, Any], parent: Dataset, top: Mapping[str, Any], at: Key) -> dict[str, Any]:
+def _completed(body: Mapping[str, Any], parent: Dataset, top: Mapping[str, Any], at: PolicyKey) -> dict[str, Any]:
     """Add what a child inherits from the topmost parent, whose entry is `top`."""
     root = parent.root
     if not parent.table:

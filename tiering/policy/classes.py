@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 
 from tiering.errors import PolicyError
 from tiering.model import Policy, Span
-from tiering.policy.reader import Key
+from tiering.policy.reader import PolicyKey
 from tiering.policy.spans import never_longer
 
 STAGES = ("hot_to_warm", "warm_to_cold", "compression", "retention")
@@ -28,7 +28,7 @@ def deployment_name(data_class: str) -> str:
     return data_class.lower().replace("_", "-")
 
 
-def read_classes(document: Mapping[str, object], sections: Collection[str], at: Key) -> dict[str, Policy]:
+def read_classes(document: Mapping[str, object], sections: Collection[str], at: PolicyKey) -> dict[str, Policy]:
     """Read the classes of a policy file, in file order."""
     _reject_sections(document.get("datasets"), sections, at / "datasets")
     classes: dict[str, Policy] = {}
@@ -50,7 +50,7 @@ def read_classes(document: Mapping[str, object], sections: Collection[str], at: 
     return classes
 
 
-def _reject_sections(datasets: object, sections: Collection[str], at: Key) -> None:
+def _reject_sections(datasets: object, sections: Collection[str], at: PolicyKey) -> None:
     for name, body in datasets.items() if isinstance(datasets, dict) else ():
         if isinstance(body, dict) and isinstance(named := body.get("class"), str) and named in sections:
             raise (at / name / "class").error(f"{named!r} is a section of the policy file", "Rename the class.")
@@ -68,7 +68,7 @@ def _suggest_section(name: object, sections: Collection[str], cutoff: float) -> 
     return f"Did you mean {close[0]!r}?" if close else ""
 
 
-def _check_name(name: object, deployed: Mapping[str, str], at: Key) -> None:
+def _check_name(name: object, deployed: Mapping[str, str], at: PolicyKey) -> None:
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         hint = "" if isinstance(name, str) else "YAML does not read this key as text: put it in quotes."
         raise at.error("bad class name: use up to 40 of A-Z, a-z, 0-9, _ and -, starting with a letter", hint)
@@ -80,7 +80,7 @@ def _check_name(name: object, deployed: Mapping[str, str], at: Key) -> None:
         raise at.error(cause, "Rename one of the two classes.")
 
 
-def _policy(name: str, body: object, at: Key) -> Policy:
+def _policy(name: str, body: object, at: PolicyKey) -> Policy:
     if isinstance(body, str):
         parts = [part.strip() for part in body.split("/")]
         if len(parts) != len(STAGES):
@@ -91,7 +91,7 @@ def _policy(name: str, body: object, at: Key) -> Policy:
     return policy
 
 
-def read_ages(body: object, at: Key) -> dict[str, Span | None]:
+def read_ages(body: object, at: PolicyKey) -> dict[str, Span | None]:
     """Read the ages of a class, or a dataset's overrides. A disabled stage is None."""
     ages: dict[str, Span | None] = {}
     for stage, value in at.mapping(body, STAGES).items():
@@ -102,7 +102,7 @@ def read_ages(body: object, at: Key) -> dict[str, Span | None]:
     return ages
 
 
-def check_stages(policy: Policy, at: Key, *, expires: bool = True) -> None:
+def check_stages(policy: Policy, at: PolicyKey, *, expires: bool = True) -> None:
     """Require ages that are in order, and a retention exactly if the data `expires`."""
     if policy.retention and not expires:
         hint = "Write overrides: {retention: –}. `tiering delete` removes originals that you no longer need."

@@ -21,7 +21,7 @@ from tiering.model.scaling import Scaled
 from tiering.model.scrub import BUDGET_GIB
 from tiering.policy import backups, gateway, recovery, schedules
 from tiering.policy.classes import deployment_name
-from tiering.policy.reader import Key, read_sections, suggest
+from tiering.policy.reader import PolicyKey, read_sections, suggest
 from tiering.policy.released_schedules import CLASS_SCHEDULES
 from tiering.policy.scaling import parse_scaling
 from tiering.policy.schedules import Schedule, every_hours
@@ -114,7 +114,7 @@ def derive_deployments(
     text: str, file: str, policies: Policies, *, has_platform: bool = False
 ) -> tuple[Deployment, ...]:
     """List the deployments of a valid policy file, with the schedules of its `schedules:` section or the defaults."""
-    sections, stores = read_sections(text, Key(file)), stores_named(text, file)
+    sections, stores = read_sections(text, PolicyKey(file)), stores_named(text, file)
     strategies = backups.parse_strategy(text, file).stores
     tiers = recovery.parse_objectives(text, file).tiers if recovery.SECTION in sections else ()
     found = (
@@ -138,7 +138,7 @@ def check_schedules(text: str, file: str, deployments: Sequence[Deployment]) -> 
 
     A line of the shipped policy is no mistake: it is left over when a copy of that policy loses a class or a stage.
     """
-    known, at = {one.full_name: one for one in deployments}, Key(file, schedules.SECTION)
+    known, at = {one.full_name: one for one in deployments}, PolicyKey(file, schedules.SECTION)
     for name, given in schedules.parse_schedules(text, file).items():
         if name in known:
             parameters = known[name].parameters

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 
 from tiering.model import Span
-from tiering.policy.reader import Key, read_sections
+from tiering.policy.reader import PolicyKey, read_sections
 
 SECTION = "hot_windows"
 KEYS = ("time", "window", "series", "lookups", "keep", "unused", "subject")
@@ -15,7 +15,7 @@ _NAME = r"(?!\d+(\.|$))[^.$\0]+"
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
+class HotWindow:
     """Which documents of a collection stay in MongoDB.
 
     Attributes:
@@ -37,20 +37,20 @@ class Window:
     subject: tuple[str, ...]
 
 
-def parse_gateway(text: str, file: str) -> list[Window]:
+def parse_gateway(text: str, file: str) -> list[HotWindow]:
     """Read the section from the text of a policy file. Raises PolicyError if it is invalid."""
-    at = Key(file, SECTION)
+    at = PolicyKey(file, SECTION)
     return read_gateway(read_sections(text, at).get(SECTION, {}), at)
 
 
-def read_gateway(body: object, at: Key) -> list[Window]:
+def read_gateway(body: object, at: PolicyKey) -> list[HotWindow]:
     """Validate the section's value."""
     if not isinstance(body, dict):
         raise at.error("must be a mapping of collections", "Write, for example, shop.orders: {time: at, window: 1y}.")
     return [_window(namespace, value, at / namespace) for namespace, value in body.items()]
 
 
-def _window(namespace: object, body: object, at: Key) -> Window:
+def _window(namespace: object, body: object, at: PolicyKey) -> HotWindow:
     if not isinstance(namespace, str) or not _NAMESPACE.fullmatch(namespace):
         raise at.error("not the name of an application's collection", "Write DATABASE.COLLECTION.")
     given = at.mapping(body, KEYS)
@@ -62,7 +62,7 @@ def _window(namespace: object, body: object, at: Key) -> Window:
         raise (at / "time").error(f"{time!r} is not a top-level field other than _id")
     hint = "Write 0 or a larger whole number."
     keep = (at / "keep").number(given.get("keep", 1), lambda n: isinstance(n, int) and n >= 0, "count", hint)
-    return Window(
+    return HotWindow(
         namespace=namespace,
         time=time,
         length=(at / "window").span(given["window"]),
@@ -74,7 +74,7 @@ def _window(namespace: object, body: object, at: Key) -> Window:
     )
 
 
-def _fields(value: object, at: Key) -> tuple[str, ...]:
+def _fields(value: object, at: PolicyKey) -> tuple[str, ...]:
     names = value if isinstance(value, list) else [value]
     for name in names:
         if not isinstance(name, str) or not re.fullmatch(rf"{_NAME}(\.{_NAME})*", name):

@@ -15,7 +15,7 @@ from tiering.policy.coverage import find_mismatches
 from tiering.policy.deployments import check_schedules, derive_deployments
 
 
-class Severity(StrEnum):
+class LintSeverity(StrEnum):
     """A problem makes `lint` and `doctor` exit with 3. A warning is only reported."""
 
     PROBLEM = "problem"
@@ -23,7 +23,7 @@ class Severity(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class LintFinding:
     """One result of a check.
 
     Attributes:
@@ -31,7 +31,7 @@ class Finding:
         code: a stable name for scripts, such as `nothing_moves`.
     """
 
-    severity: Severity
+    severity: LintSeverity
     key: str
     code: str
     text: str
@@ -47,16 +47,16 @@ class PolicyFile:
     policies: Policies
 
 
-Check = Callable[[PolicyFile], Iterable[Finding]]
+Check = Callable[[PolicyFile], Iterable[LintFinding]]
 
 
-def lint(policy: PolicyFile, more: Iterable[Check] = ()) -> list[Finding]:
+def lint(policy: PolicyFile, more: Iterable[Check] = ()) -> list[LintFinding]:
     """Run every check, and return the problems before the warnings."""
     found = [finding for check in (*CHECKS, *more) for finding in check(policy)]
-    return sorted(found, key=lambda finding: finding.severity is not Severity.PROBLEM)
+    return sorted(found, key=lambda finding: finding.severity is not LintSeverity.PROBLEM)
 
 
-def _movement(policy: PolicyFile) -> Iterator[Finding]:
+def _movement(policy: PolicyFile) -> Iterator[LintFinding]:
     """Report the datasets that can never leave the hot tier, and a policy under which nothing can."""
     datasets = policy.policies.datasets
     tiered = [dataset for dataset in datasets if dataset.state == "moves"]
@@ -70,35 +70,39 @@ def _movement(policy: PolicyFile) -> Iterator[Finding]:
         cause, remedy = "every dataset is `state` or `declared`", "Remove `state:` from a dataset, or add another."
     else:
         cause, remedy = "no dataset has hot_to_warm or warm_to_cold", "Set one: the other stages come after them."
-    yield Finding(Severity.PROBLEM, "datasets", "nothing_moves", f"nothing can move: {cause}", remedy)
+    yield LintFinding(LintSeverity.PROBLEM, "datasets", "nothing_moves", f"nothing can move: {cause}", remedy)
 
 
-def _stays_hot(dataset: Dataset) -> Finding:
+def _stays_hot(dataset: Dataset) -> LintFinding:
     ages = dataset.policy
     later = [stage for stage in ("compression", "retention") if getattr(ages, stage)]
     text = (
         f"it never leaves the hot tier; without hot_to_warm or warm_to_cold, these have no effect: {', '.join(later)}"
     )
     remedy = f"Set one in the class {ages.name} or in `overrides`. If it should stay, write `state: state`."
-    return Finding(Severity.WARNING, f"datasets.{dataset.name}", "stays_hot", text, remedy)
+    return LintFinding(LintSeverity.WARNING, f"datasets.{dataset.name}", "stays_hot", text, remedy)
 
 
-def _unused_classes(policy: PolicyFile) -> Iterator[Finding]:
+def _unused_classes(policy: PolicyFile) -> Iterator[LintFinding]:
     used = {dataset.policy.name for dataset in policy.policies.datasets}
     for name in (one.name for one in policy.policies.classes if one.name not in used):
         remedy = f"Write `class: {name}` in a dataset, or remove the class."
-        yield Finding(Severity.WARNING, name, "unused_class", "no dataset has this class", remedy)
+        yield LintFinding(LintSeverity.WARNING, name, "unused_class", "no dataset has this class", remedy)
 
 
-def _schedules(policy: PolicyFile) -> Iterator[Finding]:
+def _schedules(policy: PolicyFile) -> Iterator[LintFinding]:
     deployments = derive_deployments(policy.text, policy.file, policy.policies)
     for name, error, is_mistake in check_schedules(policy.text, policy.file, deployments):
-        severity, code = (Severity.PROBLEM, "bad_schedule") if is_mistake else (Severity.WARNING, "unused_schedule")
-        yield Finding(severity, f"schedules.{name}", code, error.cause, error.hint)
+        severity, code = (
+            (LintSeverity.PROBLEM, "bad_schedule") if is_mistake else (LintSeverity.WARNING, "unused_schedule")
+        )
+        yield LintFinding(severity, f"schedules.{name}", code, error.cause, error.hint)
 
 
-def _backups(policy: PolicyFile) -> Iterator[Finding]:
-    return (Finding(Severity.WARNING, *one) for one in find_mismatches(policy.text, policy.file, policy.policies))
+def _backups(policy: PolicyFile) -> Iterator[LintFinding]:
+    return (
+        LintFinding(LintSeverity.WARNING, *one) for one in find_mismatches(policy.text, policy.file, policy.policies)
+    )
 
 
 CHECKS: tuple[Check, ...] = (

@@ -33,7 +33,7 @@ from tiering.model.originals import is_originals
 from tiering.policy import backups, gateway, recovery, regions, scaling, schedules, usage
 from tiering.policy.children import read_datasets
 from tiering.policy.classes import check_stages, read_ages, read_classes
-from tiering.policy.reader import Key, read_yaml
+from tiering.policy.reader import PolicyKey, read_yaml
 from tiering.policy.sources import check_sources, read_collection, read_table
 from tiering.policy.spans import never_longer, unit_problem
 from tiering.policy.suites import read_suite_key
@@ -87,7 +87,7 @@ def parse_policies(text: str, file: str) -> Policies:
     Raises:
         PolicyError: the first violation, with its file, key path and remedy.
     """
-    at = Key(file)
+    at = PolicyKey(file)
     document = _load(text, at)
     if not isinstance(document, dict):
         raise at.error("must be a mapping of data classes and sections", "See docs/guides/own-policy.md.")
@@ -122,7 +122,7 @@ def parse_policies(text: str, file: str) -> Policies:
     return replace(policies, version=_version(policies))
 
 
-def _dataset(name: object, body: object, classes: dict[str, Policy], at: Key) -> Dataset:
+def _dataset(name: object, body: object, classes: dict[str, Policy], at: PolicyKey) -> Dataset:
     if not isinstance(name, str) or not _DATASET_NAME.fullmatch(name) or len(name) > NAME_LENGTH_MAX:
         raise at.error(f"bad dataset name: use up to {NAME_LENGTH_MAX} of a-z, 0-9 and _, starting with a letter")
     fields = at.mapping(body, (*REQUIRED, *OPTIONAL))
@@ -171,7 +171,7 @@ def _dataset(name: object, body: object, classes: dict[str, Policy], at: Key) ->
     return replace(dataset, index=_index(fields.get("index"), dataset, at / "index"))
 
 
-def _with_row_keys(dataset: Dataset, fields: dict[str, Any], at: Key) -> Dataset:
+def _with_row_keys(dataset: Dataset, fields: dict[str, Any], at: PolicyKey) -> Dataset:
     """Read the keys of an ordinary table. Across the tiers, its rows are identified by their key and their time."""
     if not dataset.table:
         for name in sorted(fields.keys() & {"acknowledge", "replica_lag_seconds"}):
@@ -186,7 +186,7 @@ def _with_row_keys(dataset: Dataset, fields: dict[str, Any], at: Key) -> Dataset
     return replace(dataset, acknowledge=tuple(names), replica_lag_seconds=lag)
 
 
-def _check_form(dataset: Dataset, at: Key) -> None:
+def _check_form(dataset: Dataset, at: PolicyKey) -> None:
     """Check the rules that span several keys and depend on the dataset's form: table, documents or files."""
     if dataset.time_column not in dataset.key:
         hint = "A partitioned table can enforce a unique key only if it includes the partition column."
@@ -224,7 +224,7 @@ def _check_form(dataset: Dataset, at: Key) -> None:
         raise (at / "fields").error(f"_id, _raw and {dataset.time_column} are implicit and cannot be declared")
 
 
-def _fields(value: object, at: Key) -> tuple[Field, ...]:
+def _fields(value: object, at: PolicyKey) -> tuple[Field, ...]:
     """Read `name: type` or `name: {path: a.b, type: text}`."""
     if not isinstance(value, dict):
         raise at.error("must be a mapping of column names to types")
@@ -239,13 +239,13 @@ def _fields(value: object, at: Key) -> tuple[Field, ...]:
     return tuple(fields)
 
 
-def _schema(value: object, at: Key) -> str:
+def _schema(value: object, at: PolicyKey) -> str:
     if not isinstance(value, str) or not value.lower().endswith(".sql") or not value.isprintable():
         raise at.error(f"{value!r} is not the path of an SQL file", "For example schema/readings.sql.")
     return value
 
 
-def _index(value: object, dataset: Dataset, at: Key) -> tuple[str, ...]:
+def _index(value: object, dataset: Dataset, at: PolicyKey) -> tuple[str, ...]:
     declared = [field.name for field in dataset.fields]
     if value is None:
         return tuple(name for name in declared if name in INDEX_DEFAULT)
@@ -254,7 +254,7 @@ def _index(value: object, dataset: Dataset, at: Key) -> tuple[str, ...]:
     return tuple(at.one_of(name, declared, "declared field") for name in _columns(value, at))
 
 
-def _storage(value: object, policy: Policy, at: Key) -> tuple[tuple[StorageClass, Span], ...]:
+def _storage(value: object, policy: Policy, at: PolicyKey) -> tuple[tuple[StorageClass, Span], ...]:
     """Read the ages of the colder storage classes, which must be in order and within the retention."""
     order = list(StorageClass)
     classes = [(StorageClass(name), (at / name).span(age)) for name, age in at.mapping(value, order[1:]).items()]
@@ -266,7 +266,7 @@ def _storage(value: object, policy: Policy, at: Key) -> tuple[tuple[StorageClass
     return tuple(classes)
 
 
-def _prefix(value: object, at: Key) -> str:
+def _prefix(value: object, at: PolicyKey) -> str:
     if not isinstance(value, str) or (value and (not value.endswith("/") or value.startswith("/"))):
         raise at.error(f"{value!r} is not a valid prefix", "For example files/charts/.")
     if value.split("/")[0] in ("lake", "iceberg"):
@@ -274,7 +274,7 @@ def _prefix(value: object, at: Key) -> str:
     return value
 
 
-def _zone(value: object, at: Key) -> str:
+def _zone(value: object, at: PolicyKey) -> str:
     try:
         if isinstance(value, str) and value != "localtime":  # which differs from machine to machine
             return ZoneInfo(value).key
@@ -283,17 +283,17 @@ def _zone(value: object, at: Key) -> str:
     raise at.error(f"{value!r} is not a time zone", "Write an IANA name, for example UTC or Asia/Shanghai.")
 
 
-def _flag(value: object, at: Key) -> bool:
+def _flag(value: object, at: PolicyKey) -> bool:
     if not isinstance(value, bool):
         raise at.error("must be true or false")
     return value
 
 
-def _amount(value: object, at: Key) -> float:
+def _amount(value: object, at: PolicyKey) -> float:
     return at.number(value, lambda n: 0 <= n < 1e9, "amount", "Write a number that is not negative.")
 
 
-def _prices(value: object, at: Key) -> Prices:
+def _prices(value: object, at: PolicyKey) -> Prices:
     body = at.mapping(value, ("currency", "gib_month", "put_thousand", "get_thousand"))
     prices = (at / "gib_month").mapping(body.get("gib_month") or {}, PRICED)
     return Prices(
@@ -304,7 +304,7 @@ def _prices(value: object, at: Key) -> Prices:
     )
 
 
-def _placement(value: object, at: Key) -> Placement:
+def _placement(value: object, at: PolicyKey) -> Placement:
     body = at.mapping(value, ("shift_max", "residency"))
     shift = _amount(body.get("shift_max", Placement().shift_max), at / "shift_max")
     if shift >= 1:
@@ -312,14 +312,14 @@ def _placement(value: object, at: Key) -> Placement:
     return Placement(shift, (at / "residency").span(body.get("residency", "1d")))
 
 
-def _unit(value: object, at: Key) -> Span:
+def _unit(value: object, at: PolicyKey) -> Span:
     unit = at.span(value)
     if problem := unit_problem(unit):
         raise at.error(problem)
     return unit
 
 
-def _columns(value: object, at: Key) -> tuple[str, ...]:
+def _columns(value: object, at: PolicyKey) -> tuple[str, ...]:
     if not isinstance(value, list):
         raise at.error("must be a list of column names")
     names = tuple(_column(item, at / index) for index, item in enumerate(value))
@@ -328,13 +328,13 @@ def _columns(value: object, at: Key) -> tuple[str, ...]:
     return names
 
 
-def _column(value: object, at: Key) -> str:
+def _column(value: object, at: PolicyKey) -> str:
     if not isinstance(value, str) or not _COLUMN_NAME.fullmatch(value):
         raise at.error(f"{value!r} is not a column name: use up to 63 letters, digits and _")
     return value
 
 
-def _load(text: str, at: Key) -> object:
+def _load(text: str, at: PolicyKey) -> object:
     """Load the YAML after checking its nodes, because the loader silently keeps the last of two duplicate keys."""
 
     def check(root: yaml.Node | None) -> None:
@@ -351,7 +351,7 @@ def _load(text: str, at: Key) -> object:
         raise at.error(f"not YAML: {exc}") from None
 
 
-def _check_node(node: yaml.Node, at: Key, depth: int) -> None:
+def _check_node(node: yaml.Node, at: PolicyKey, depth: int) -> None:
     if depth > _DEPTH_MAX:
         raise at.error("nested too deep")
     if isinstance(node, yaml.ScalarNode) and node.tag.endswith(":timestamp"):

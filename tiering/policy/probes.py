@@ -8,7 +8,7 @@ import shlex
 
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Probe, ProbeQuery
-from tiering.policy.reader import Key
+from tiering.policy.reader import PolicyKey
 
 PG, MONGO, REDIS = StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.REDIS
 LAKE, FILES, CONFIG = StoreName.LAKE, StoreName.APPLICATION_DATA, StoreName.CONFIGURATION
@@ -43,14 +43,14 @@ _NAME = re.compile(r"[a-z][a-z0-9_]{0,62}")
 _MONGO_EXAMPLE = """Write a command as JSON in quotes: '{"find": "orders", "sort": {"created_at": -1}, "limit": 1}'."""
 
 
-def read_components(body: object, at: Key) -> dict[str, tuple[Probe, ...]]:
+def read_components(body: object, at: PolicyKey) -> dict[str, tuple[Probe, ...]]:
     """Validate the definitions of components, each one probe or a list of probes."""
     if not isinstance(body, dict):
         raise at.error("must be a mapping of component names", 'For example api: {store: postgresql, query: "…"}.')
     return {name: _component(name, value, at / name) for name, value in body.items()}
 
 
-def _component(name: object, body: object, at: Key) -> tuple[Probe, ...]:
+def _component(name: object, body: object, at: PolicyKey) -> tuple[Probe, ...]:
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise at.error("bad component name: use up to 63 of a-z, 0-9 and _, starting with a letter")
     if name in list(Component):
@@ -65,7 +65,7 @@ def _component(name: object, body: object, at: Key) -> tuple[Probe, ...]:
     return probes
 
 
-def _probe(component: str, body: object, default_name: str, at: Key) -> Probe:
+def _probe(component: str, body: object, default_name: str, at: PolicyKey) -> Probe:
     fields = at.mapping(body, KEYS)
     if "store" not in fields:
         raise (at / "store").error("missing", f"Write one of {', '.join(QUERIED)}.")
@@ -91,13 +91,13 @@ def _probe(component: str, body: object, default_name: str, at: Key) -> Probe:
     return Probe(name, component, stores, ProbeQuery(store, text, database, rows_min, timeout))
 
 
-def _text(value: object, at: Key, hint: str) -> str:
+def _text(value: object, at: PolicyKey, hint: str) -> str:
     if not isinstance(value, str) or not value.strip() or "\0" in value:
         raise at.error("missing" if value is None else "must be text", hint)
     return value.strip()
 
 
-def _check_mongo(text: str, at: Key) -> None:
+def _check_mongo(text: str, at: PolicyKey) -> None:
     try:
         command = json.loads(text)
     except (ValueError, RecursionError) as exc:
@@ -113,7 +113,7 @@ def _check_mongo(text: str, at: Key) -> None:
         raise (at / "pipeline").error("$out and $merge write, and a probe may only read")
 
 
-def _check_redis(text: str, at: Key) -> None:
+def _check_redis(text: str, at: PolicyKey) -> None:
     try:
         words = shlex.split(text)
     except ValueError as exc:

@@ -23,14 +23,14 @@ _SECONDS = {"s": 1, "min": 60, "h": 3600, "d": 86400}
 
 
 @dataclass(frozen=True)
-class Key:
+class PolicyKey:
     """The position of a value in the policy file. `at / "name"` descends. Each check raises PolicyError."""
 
     file: str
     path: str = ""
 
-    def __truediv__(self, name: object) -> Key:
-        return Key(self.file, f"{self.path}.{name}" if self.path else str(name))
+    def __truediv__(self, name: object) -> PolicyKey:
+        return PolicyKey(self.file, f"{self.path}.{name}" if self.path else str(name))
 
     def error(self, cause: str, hint: str = "") -> PolicyError:
         """Build the error for an invalid value at this key."""
@@ -81,7 +81,7 @@ def suggest(value: object, known: Collection[str]) -> str:
     return f"Did you mean {close[0]!r}?" if close else f"Known: {', '.join(known)}."
 
 
-def read_sections(text: str, at: Key) -> dict[str, object]:
+def read_sections(text: str, at: PolicyKey) -> dict[str, object]:
     """Return the top-level keys of a policy file without validating them. Invalid YAML is reported at `at`."""
     try:
         document = read_yaml(text)

@@ -11,7 +11,7 @@ from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Incident, Objective, Objectives, Probe, Recovery
 from tiering.policy import backups, released
 from tiering.policy.probes import BUILT_IN, CONFIG, FILES, LAKE, MONGO, read_components
-from tiering.policy.reader import Key, read_sections, read_yaml
+from tiering.policy.reader import PolicyKey, read_sections, read_yaml
 
 SECTION = "disaster_recovery"
 KEYS = ("tiers", "components", "incidents", "detection", "probe")
@@ -29,7 +29,7 @@ def parse_objectives(text: str, file: str) -> Objectives:
     if objectives := find_objectives(text, file):
         return objectives
     hint = "Define the recovery tiers: see docs/reference/policies.md."
-    raise Key(file, SECTION).error("missing: drills are evaluated against it", hint)
+    raise PolicyKey(file, SECTION).error("missing: drills are evaluated against it", hint)
 
 
 def find_objectives(text: str, file: str) -> Objectives | None:
@@ -38,7 +38,7 @@ def find_objectives(text: str, file: str) -> Objectives | None:
     Raises:
         PolicyError: the section is invalid.
     """
-    at = Key(file, SECTION)
+    at = PolicyKey(file, SECTION)
     sections = read_sections(text, at)
     if SECTION not in sections:
         return None
@@ -64,7 +64,7 @@ def _fit(probe: Probe, unused: set[StoreName], documents: Sequence[str]) -> Prob
     return replace(probe, stores=stores) if stores else None
 
 
-def read_objectives(body: object, at: Key) -> Objectives:
+def read_objectives(body: object, at: PolicyKey) -> Objectives:
     """Validate the section's value."""
     fields = at.mapping(body, KEYS)
     tiers = fields.get("tiers")
@@ -83,7 +83,7 @@ def read_objectives(body: object, at: Key) -> Objectives:
     )
 
 
-def _objective(number: int, body: object, known: Mapping[str, tuple[Probe, ...]], at: Key) -> Objective:
+def _objective(number: int, body: object, known: Mapping[str, tuple[Probe, ...]], at: PolicyKey) -> Objective:
     if not isinstance(body, dict) or set(body) != {"components", "rto", "rpo"}:
         raise at.error("must have exactly components, rto and rpo")
     names = body["components"]
@@ -94,7 +94,7 @@ def _objective(number: int, body: object, known: Mapping[str, tuple[Probe, ...]]
     return Objective(number, tuple(names), rto, rpo, probes)
 
 
-def _probes_of(name: object, known: Mapping[str, tuple[Probe, ...]], at: Key) -> tuple[Probe, ...]:
+def _probes_of(name: object, known: Mapping[str, tuple[Probe, ...]], at: PolicyKey) -> tuple[Probe, ...]:
     if isinstance(name, str) and (probes := known.get(name) or _released().get(name)):
         return probes
     hint = f"Define it under {SECTION}.components, or use one of {', '.join(known)}."
@@ -103,10 +103,10 @@ def _probes_of(name: object, known: Mapping[str, tuple[Probe, ...]], at: Key) ->
 
 @cache
 def _released() -> Mapping[str, tuple[Probe, ...]]:
-    return read_components(read_yaml(released.COMPONENTS), Key(released.__name__))
+    return read_components(read_yaml(released.COMPONENTS), PolicyKey(released.__name__))
 
 
-def _check_tiers(objectives: Sequence[Objective], at: Key) -> None:
+def _check_tiers(objectives: Sequence[Objective], at: PolicyKey) -> None:
     named = [component for objective in objectives for component in objective.components]
     for component in named:
         if named.count(component) > 1:
@@ -116,6 +116,6 @@ def _check_tiers(objectives: Sequence[Objective], at: Key) -> None:
             raise (at / other.tier).error(f"has a shorter RTO or RPO than tier {one.tier}")
 
 
-def _recoveries(body: object, at: Key) -> dict[Incident, Recovery]:
+def _recoveries(body: object, at: PolicyKey) -> dict[Incident, Recovery]:
     kinds = at.mapping(body, [str(incident) for incident in Incident])
     return {Incident(key): Recovery((at / key).one_of(kind, list(Recovery), "recovery")) for key, kind in kinds.items()}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from tiering.model.regions import Decide, RegionPolicy
-from tiering.policy.reader import Key, read_sections
+from tiering.policy.reader import PolicyKey, read_sections
 
 SECTION = "regions"
 KEYS = ("primary", "backups", "witness", "lag", "failover", "decide")
@@ -17,12 +17,12 @@ _UNITS = ("s", "min", "h")
 
 def parse_regions(text: str, file: str) -> RegionPolicy | None:
     """Read the section from the text of a policy file; None if it is absent. Raises PolicyError if it is invalid."""
-    at = Key(file, SECTION)
+    at = PolicyKey(file, SECTION)
     sections = read_sections(text, at)
     return read_regions(sections[SECTION], at) if SECTION in sections else None
 
 
-def read_regions(body: object, at: Key) -> RegionPolicy:
+def read_regions(body: object, at: PolicyKey) -> RegionPolicy:
     """Validate the section's value."""
     given = at.mapping(body, KEYS)
     backups = given.get("backups")
@@ -44,7 +44,7 @@ def read_regions(body: object, at: Key) -> RegionPolicy:
     return policy
 
 
-def _name(value: object, at: Key) -> str:
+def _name(value: object, at: PolicyKey) -> str:
     if not isinstance(value, str) or not NAME.fullmatch(value):
         raise at.error(f"{value!r} is not a region name", "Use lowercase letters, digits and -, for example us-east-1.")
     return value

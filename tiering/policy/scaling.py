@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tiering.model.scaling import Scaled, ScalingPolicy
-from tiering.policy.reader import Key, read_sections
+from tiering.policy.reader import PolicyKey, read_sections
 
 SECTION = "auto_scaling"
 KEYS = ("scale_out", "scale_in", "min_nodes", "max_nodes")
@@ -18,17 +18,17 @@ NODES_MIN = {Scaled.REDIS: 3, Scaled.POSTGRESQL: 1}
 
 def parse_scaling(text: str, file: str) -> dict[Scaled, ScalingPolicy]:
     """Read the section from the text of a policy file. Raises PolicyError if it is invalid."""
-    at = Key(file, SECTION)
+    at = PolicyKey(file, SECTION)
     return read_scaling(read_sections(text, at).get(SECTION, {}), at)
 
 
-def read_scaling(body: object, at: Key) -> dict[Scaled, ScalingPolicy]:
+def read_scaling(body: object, at: PolicyKey) -> dict[Scaled, ScalingPolicy]:
     """Validate the section's value."""
     stores = at.mapping(body, list(Scaled))
     return {Scaled(name): _policy(Scaled(name), value, at / name) for name, value in stores.items()}
 
 
-def _policy(store: Scaled, body: object, at: Key) -> ScalingPolicy:
+def _policy(store: Scaled, body: object, at: PolicyKey) -> ScalingPolicy:
     given, default = at.mapping(body, KEYS, f"`{store}: {{}}` uses the defaults."), DEFAULTS[store]
     policy = ScalingPolicy(
         scale_out=_threshold(given.get("scale_out", default.scale_out), at / "scale_out"),
@@ -45,10 +45,10 @@ def _policy(store: Scaled, body: object, at: Key) -> ScalingPolicy:
     return policy
 
 
-def _threshold(value: object, at: Key) -> float:
+def _threshold(value: object, at: PolicyKey) -> float:
     return at.number(value, lambda n: 0 < n < 1, "fraction", "Write a number between 0 and 1: 0.8 is 80 %.")
 
 
-def _nodes(value: object, at: Key) -> int:
+def _nodes(value: object, at: PolicyKey) -> int:
     hint = f"Write a whole number up to {NODES_MAX}."
     return int(at.number(value, lambda n: isinstance(n, int) and 0 <= n <= NODES_MAX, "number of nodes", hint))

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
-from tiering.policy.reader import Key, read_sections
+from tiering.policy.reader import PolicyKey, read_sections
 
 SECTION = "schedules"
 KEYS = ("cron", "timezone", "parameters")
@@ -51,11 +51,11 @@ class Schedule:
 
 def parse_schedules(text: str, file: str) -> dict[str, tuple[Schedule, ...]]:
     """Read the section from the text of a policy file. Raises PolicyError if it is invalid."""
-    at = Key(file, SECTION)
+    at = PolicyKey(file, SECTION)
     return read_schedules(read_sections(text, at).get(SECTION), at)
 
 
-def read_schedules(body: object, at: Key) -> dict[str, tuple[Schedule, ...]]:
+def read_schedules(body: object, at: PolicyKey) -> dict[str, tuple[Schedule, ...]]:
     """Validate the section's value; return the schedules by deployment name, with none for one that is off."""
     if body is None:
         return {}
@@ -69,7 +69,7 @@ def every_hours(hours: int, minute: int = 0) -> str:
     return f"{minute} {'*' if hours == 1 else '0' if hours == 24 else f'*/{hours}'} * * *"
 
 
-def _schedules(value: object, at: Key) -> tuple[Schedule, ...]:
+def _schedules(value: object, at: PolicyKey) -> tuple[Schedule, ...]:
     if value is False or value == "off":  # YAML reads an unquoted `off` as false
         return ()
     if not isinstance(value, list):
@@ -82,7 +82,7 @@ def _schedules(value: object, at: Key) -> tuple[Schedule, ...]:
     return tuple(found)
 
 
-def _schedule(value: object, at: Key) -> Schedule:
+def _schedule(value: object, at: PolicyKey) -> Schedule:
     if isinstance(value, dict):
         given = at.mapping(value, KEYS)
         if not isinstance(cron := given.get("cron"), str):
@@ -103,7 +103,7 @@ def _schedule(value: object, at: Key) -> Schedule:
     return Schedule(_cron(words, at))
 
 
-def _every(count: int, unit: str, at: Key) -> str:
+def _every(count: int, unit: str, at: PolicyKey) -> str:
     if unit.startswith("h"):
         if count == 0 or 24 % count:
             raise at.error(f"{count} hours do not divide a day", "Use 1, 2, 3, 4, 6, 8, 12 or 24 hours.")
@@ -113,7 +113,7 @@ def _every(count: int, unit: str, at: Key) -> str:
     return f"{'*' if count == 1 else '0' if count == 60 else f'*/{count}'} * * * *"
 
 
-def _cron(words: list[str], at: Key) -> str:
+def _cron(words: list[str], at: PolicyKey) -> str:
     """Require five standard fields that match at least one date."""
     text = " ".join(words)
     if len(words) != len(_FIELDS):
@@ -149,7 +149,7 @@ def _expand(part: str, values: range, names: tuple[str, ...]) -> range:
     return range(first, last + 1, step) if is_valid else range(0)
 
 
-def _zone(value: object, at: Key) -> str:
+def _zone(value: object, at: PolicyKey) -> str:
     try:
         # The files `localtime`, `posix/…` and `right/…` exist only on some machines.
         if isinstance(value, str) and value[:1].isupper():
@@ -166,7 +166,7 @@ def _names(zone: str) -> tuple[str, ...]:
     return (zone,) if zone.startswith("Etc/") else (zone, zone.rpartition("/")[2])
 
 
-def _parameters(value: object, at: Key) -> dict[str, object]:
+def _parameters(value: object, at: PolicyKey) -> dict[str, object]:
     if value is None:
         return {}
     if not isinstance(value, dict) or not all(isinstance(one, str | int | None) for one in value.values()):

@@ -6,14 +6,14 @@ import re
 from collections.abc import Sequence
 
 from tiering.model import Dataset, Form
-from tiering.policy.reader import Key
+from tiering.policy.reader import PolicyKey
 
 _TABLE = re.compile(r'("?)([^".]+)\1\.("?)([^".]+)\3')
 _OWN_SCHEMAS = ("warm", "live", "tiering", "tiering_stage", "tier_trash")
 _NAME_BYTES_MAX = 63
 
 
-def read_table(value: object, at: Key) -> str:
+def read_table(value: object, at: PolicyKey) -> str:
     """Read `schema.name`. Letter case counts, with or without double quotes."""
     found = _TABLE.fullmatch(value) if isinstance(value, str) and value.isprintable() else None
     if not found or any(len(part.encode()) > _NAME_BYTES_MAX for part in found.groups()):
@@ -23,7 +23,7 @@ def read_table(value: object, at: Key) -> str:
     return f"{found[2]}.{found[4]}"
 
 
-def read_collection(value: object, at: Key) -> str:
+def read_collection(value: object, at: PolicyKey) -> str:
     """Read the name of a collection in the hot MongoDB database."""
     if (
         not isinstance(value, str)
@@ -34,7 +34,7 @@ def read_collection(value: object, at: Key) -> str:
     return value
 
 
-def check_sources(datasets: Sequence[Dataset], at: Key) -> None:
+def check_sources(datasets: Sequence[Dataset], at: PolicyKey) -> None:
     """Require that each key suits its dataset's store, and names nothing that another dataset uses."""
     used = {("table", one.hot_table): one.name for one in datasets if one.form is Form.TABLE and not one.table}
     for one in (one for one in datasets if one.form is Form.DOCUMENTS):

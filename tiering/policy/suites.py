@@ -16,7 +16,7 @@ from typing import Any
 from tiering.errors import PolicyError
 from tiering.model import Dataset, Unit
 from tiering.model.table_time import epoch_number, is_epoch
-from tiering.policy.reader import Key
+from tiering.policy.reader import PolicyKey
 
 SHIPPED = (
     *("default", "market_bars", "technical_indicators", "financial_statements", "user_activity", "audit_log"),
@@ -105,7 +105,7 @@ class Suite:
     notes: tuple[str, ...] = ()
 
 
-def read_suite_key(value: object, at: Key) -> tuple[str, str]:
+def read_suite_key(value: object, at: PolicyKey) -> tuple[str, str]:
     """Read a dataset's `suite` key. Return it and, unless the suite is shipped, the path of its file."""
     if isinstance(value, str) and ("/" in value or value.lower().endswith(".json")) and "\x00" not in value:
         return value, posixpath.join(posixpath.dirname(at.file), value)
@@ -121,7 +121,7 @@ def parse_suite(text: str, file: str) -> Suite:
     Raises:
         PolicyError: the text is not JSON or not a suite.
     """
-    at = Key(file)
+    at = PolicyKey(file)
     document = _load(text, at)
     if not isinstance(document, dict) or not isinstance(listed := document.get("expectations"), list):
         raise at.error("not an expectation suite: it has no list `expectations`", _FORMAT_HINT)
@@ -137,7 +137,7 @@ def parse_suite(text: str, file: str) -> Suite:
     return Suite(str(name), tuple(_with_distinct_rules(found)), texts)
 
 
-def _load(text: str, at: Key) -> object:
+def _load(text: str, at: PolicyKey) -> object:
     def mapping(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for key, value in pairs:
@@ -156,7 +156,7 @@ def _load(text: str, at: Key) -> object:
     return document
 
 
-def _check_values(value: object, at: Key, depth: int) -> None:
+def _check_values(value: object, at: PolicyKey, depth: int) -> None:
     if depth > _DEPTH_MAX:
         raise at.error("values are nested too deep")
     if isinstance(value, str) and _UNSTORABLE.search(value):
@@ -166,7 +166,7 @@ def _check_values(value: object, at: Key, depth: int) -> None:
             _check_values(item, at, depth + 1)
 
 
-def _expectation(value: object, parameters: Mapping[str, Any], at: Key) -> Expectation:
+def _expectation(value: object, parameters: Mapping[str, Any], at: PolicyKey) -> Expectation:
     if not isinstance(value, dict):
         raise at.error("an expectation must be a mapping with `type` and `kwargs`", _FORMAT_HINT)
     body = at.mapping(value, _KEYS)
@@ -191,7 +191,7 @@ def _expectation(value: object, parameters: Mapping[str, Any], at: Key) -> Expec
     )
 
 
-def _substituted(value: object, parameters: Mapping[str, Any], at: Key) -> object:
+def _substituted(value: object, parameters: Mapping[str, Any], at: PolicyKey) -> object:
     """Replace a suite parameter by its value."""
     if not isinstance(value, dict) or "$PARAMETER" not in value:
         return value

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tiering.policy.reader import Key, read_sections
+from tiering.policy.reader import PolicyKey, read_sections
 
 POSTGRESQL, MONGODB, REDIS, S3 = "postgresql", "mongodb", "redis", "s3"
 ALWAYS = frozenset({POSTGRESQL, S3})
@@ -26,7 +26,7 @@ def stores_named(text: str, file: str) -> frozenset[str]:
 def keys_naming(text: str, file: str) -> dict[str, list[str]]:
     """Return, for MongoDB and for Redis, the keys of the policy file that name it. An unused store is left out."""
     found: dict[str, list[str]] = {}
-    for key, store in _mentions(read_sections(text, Key(file))):
+    for key, store in _mentions(read_sections(text, PolicyKey(file))):
         if isinstance(store, str) and store in OPTIONAL:
             found.setdefault(store, []).append(key)
     return found
@@ -34,7 +34,7 @@ def keys_naming(text: str, file: str) -> dict[str, list[str]]:
 
 def files_named(text: str, file: str) -> list[str]:
     """Return the paths of the suites and SQL files that a policy file names, as it writes them."""
-    bodies = map(_mapping, _mapping(read_sections(text, Key(file)).get("datasets")).values())
+    bodies = map(_mapping, _mapping(read_sections(text, PolicyKey(file)).get("datasets")).values())
     values = (body.get(key) for body in bodies for key in ("suite", "schema"))
     return sorted({value for value in values if isinstance(value, str) and ("." in value or "/" in value)})
 

@@ -34,7 +34,7 @@ from tiering.model import Column, Form, Kind
 from tiering.model.table_time import epoch_number, is_epoch
 from tiering.query import tables
 from tiering.query.damage import explain_failure
-from tiering.query.engine import Bound, Progress, Scan, opened
+from tiering.query.engine import BoundFilter, DatasetScan, Progress, opened
 from tiering.query.plan.syntax import find_needs, require_data_only, require_select
 from tiering.query.replicas import with_replica
 from tiering.query.scans import plan_scan
@@ -102,7 +102,7 @@ def query(
             assert dataset is not None, "it has columns"
             scan = plan_scan(engine, dataset, select, need, columns_of[need.dataset])
             first = epoch_number(scan.dataset, _BEFORE_ANY_ROW) if is_epoch(scan.dataset) else _BEFORE_ANY_ROW
-            bounds = (Bound(scan.dataset.time_column, "<", (first,)),) if is_dry else scan.bounds
+            bounds = (BoundFilter(scan.dataset.time_column, "<", (first,)),) if is_dry else scan.bounds
             scans.append(replace(scan, bounds=bounds, now=now, warn=warn))
         prepared = prepare(engine, stores, statement, select, scans)
         for scan in scans:
@@ -114,7 +114,7 @@ def query(
 @contextmanager
 def stored_view(
     stores: Stores,
-    scan: Scan,
+    scan: DatasetScan,
     *,
     is_fetched: bool = True,
     memory_limit: str = MEMORY_LIMIT,
@@ -167,9 +167,9 @@ def _stopped_after(timeout: timedelta | None, engine: Any, progress: Progress) -
 
 
 @contextmanager
-def _naming_bad_objects(stores: Stores) -> Iterator[list[Scan]]:
+def _naming_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
     """Name the missing or damaged object behind an error of DuckDB. The caller lists its scans in the yielded list."""
-    scans: list[Scan] = []
+    scans: list[DatasetScan] = []
     try:
         yield scans
     except errors.StoreUnavailable as exc:
@@ -205,7 +205,7 @@ def _columns_of(stores: Stores, select: Mapping[str, Any]) -> dict[str, tuple[Co
     return columns
 
 
-def _fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress, may_use_replica: bool) -> None:
+def _fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress, may_use_replica: bool) -> None:
     """Make a dataset's rows available as a view, and count the access."""
     marks.require_readable(stores, scan.dataset, scan.begin)
     try_replica = may_use_replica and scan.dataset.form is not Form.DOCUMENTS
@@ -216,7 +216,7 @@ def _fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress, may_use_
         stores.heat.touch(scan.dataset.name, scan.now, begins if len(begins) <= UNITS_HEATED_MAX else (), scan.symbols)
 
 
-def _from_replica(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[datetime] | None:
+def _from_replica(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime] | None:
     """Fetch a table with its hot rows from a replica. Return None to fall back to the primary."""
     with with_replica(stores) as on_replica:
         if on_replica is None:
@@ -230,7 +230,7 @@ def _from_replica(engine: Any, stores: Stores, scan: Scan, progress: Progress) -
             return None
 
 
-def _materialise(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[datetime]:
+def _materialise(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime]:
     """Fetch a dataset's hot and warm rows and define its view. Retry if a unit moves meanwhile."""
     fetch = tables.fetch
     if scan.dataset.form is Form.DOCUMENTS:

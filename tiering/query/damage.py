@@ -10,8 +10,8 @@ from collections.abc import Collection, Sequence
 
 from tiering import errors
 from tiering.lifecycle.damage import check_object, describe_damage
-from tiering.lifecycle.plan.fsck import Code
-from tiering.query.engine import Scan
+from tiering.lifecycle.plan.fsck import FindingCode
+from tiering.query.engine import DatasetScan
 from tiering.query.stores import duck
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects
 from tiering.stores.opening import Stores
@@ -31,7 +31,7 @@ def find_damaged(
     return next((live for live in objects if live.location in suspects and _is_damaged(stores, live)), None)
 
 
-def explain_failure(stores: Stores, scans: Sequence[Scan], error: errors.TieringError) -> None:
+def explain_failure(stores: Stores, scans: Sequence[DatasetScan], error: errors.TieringError) -> None:
     """Raise CorruptCopy if DuckDB could not decode a file, and an object that the scans may have read is damaged."""
     for scan in scans if duck.is_decoding_error(error) else ():
         with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
@@ -44,4 +44,4 @@ def explain_failure(stores: Stores, scans: Sequence[Scan], error: errors.Tiering
 
 def _is_damaged(stores: Stores, live: LiveObject) -> bool:
     finding = check_object(stores, live, is_recorded=False)
-    return finding is not None and finding.code is not Code.MISSING_OBJECT
+    return finding is not None and finding.code is not FindingCode.MISSING_OBJECT

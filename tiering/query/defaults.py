@@ -7,19 +7,19 @@ from typing import Any
 
 from tiering.lifecycle.defaults import UNKNOWN_REMEDY, default_row, describe_unknown, exact_defaults
 from tiering.model.table_time import time_literal
-from tiering.query.engine import HALF_TYPED, Defaults, Scan, quoted
+from tiering.query.engine import HALF_TYPED, ColumnDefaults, DatasetScan, quoted
 from tiering.query.stores import duck
 from tiering.stores.arrow.exact import exact_json
 from tiering.stores.ledger.columns import were_named_otherwise
 from tiering.stores.opening import Stores
 
 
-def lake_defaults(engine: Any, stores: Stores, scan: Scan, files: Sequence[str]) -> Defaults:
+def lake_defaults(engine: Any, stores: Stores, scan: DatasetScan, files: Sequence[str]) -> ColumnDefaults:
     """Convert the columns' initial defaults to the types of the lake, and find the files that use other names."""
     given = [column for column in scan.columns if column.initial_default is not None]
     renamed = _renamed(engine, stores, scan, files)
     if not given or not files:
-        return Defaults(renamed=renamed)
+        return ColumnDefaults(renamed=renamed)
     row = default_row(stores, given)
     special = exact_defaults(row)
     with duck.mapped("read", "column defaults"):
@@ -29,10 +29,12 @@ def lake_defaults(engine: Any, stores: Stores, scan: Scan, files: Sequence[str])
             having = "SELECT file_name FROM parquet_schema($1) WHERE field_id = $2"
             found = engine.execute(having, [list(files), column.field_id]).fetchall()
             exact.append((exact_json({column.name: special[column.name]}), [name for (name,) in found]))
-    return Defaults({column.name: text for column, text in zip(given, texts, strict=True)}, exact, renamed)
+    return ColumnDefaults({column.name: text for column, text in zip(given, texts, strict=True)}, exact, renamed)
 
 
-def _renamed(engine: Any, stores: Stores, scan: Scan, files: Sequence[str]) -> list[tuple[dict[str, str], list[str]]]:
+def _renamed(
+    engine: Any, stores: Stores, scan: DatasetScan, files: Sequence[str]
+) -> list[tuple[dict[str, str], list[str]]]:
     """Group the files by the names that the columns had in `_exact`. Footers are read only if a name has changed."""
     present = {column.field_id: column.name for column in scan.columns if column.kind in HALF_TYPED}
     if not files or set(present.values()) <= set(scan.dataset.key):
@@ -52,7 +54,7 @@ def _renamed(engine: Any, stores: Stores, scan: Scan, files: Sequence[str]) -> l
     return [(dict(own), group) for own, group in groups.items()]
 
 
-def warn_of_unknown(engine: Any, scan: Scan) -> None:
+def warn_of_unknown(engine: Any, scan: DatasetScan) -> None:
     """Warn of each column of the dataset's view that is NULL in a row whose value is unknown."""
     dataset = scan.dataset
     for column, until in ((c, c.unknown_until) for c in scan.columns if c.unknown_until):

@@ -20,7 +20,7 @@ from tiering.lifecycle import readable
 from tiering.lifecycle.documents import places, times
 from tiering.model import EXACT_COLUMN, Tier
 from tiering.policy.spans import EARLIEST, LATEST, joined, unit_of
-from tiering.query.engine import Progress, Scan, append, define_view, fill, fill_superseded, quoted
+from tiering.query.engine import DatasetScan, Progress, append, define_view, fill, fill_superseded, quoted
 from tiering.query.lake import open_files
 from tiering.query.stores import duck
 from tiering.stores.arrow.types import arrow_schema
@@ -39,7 +39,7 @@ LOOKUP_COST = 4
 """About how many `_id`s can be read in order in the time that it takes to look up one."""
 
 
-def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[datetime]:
+def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime]:
     """Load a dataset's hot and warm documents into DuckDB, and define its view over them and the lake files.
 
     Returns:
@@ -87,7 +87,7 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
     return [unit.begin for unit in homes]
 
 
-def _fill_superseded(engine: Any, stores: Stores, scan: Scan, cold: Sequence[UnitRecord]) -> None:
+def _fill_superseded(engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]) -> None:
     """Load the `_id`s of the lake's documents that are superseded by a newer version in another unit."""
     with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
         superseded = list_superseded(connection, scan.dataset.name)
@@ -101,7 +101,7 @@ def _fill_superseded(engine: Any, stores: Stores, scan: Scan, cold: Sequence[Uni
     fill_superseded(engine, scan, groups)
 
 
-def _widened(scan: Scan) -> tuple[datetime, datetime]:
+def _widened(scan: DatasetScan) -> tuple[datetime, datetime]:
     """Return the query's time bounds, widened to unit boundaries."""
     begin, end = EARLIEST, LATEST
     for bound in scan.bounds:
@@ -113,13 +113,15 @@ def _widened(scan: Scan) -> tuple[datetime, datetime]:
     return begin, end
 
 
-def _within(place: places.Place, ranges: Sequence[tuple[datetime, datetime]]) -> Iterator[RawBatch]:
+def _within(place: places.DatasetCollection, ranges: Sequence[tuple[datetime, datetime]]) -> Iterator[RawBatch]:
     for begin, end in ranges:
         if begin < end:
             yield from place.documents.read(place.collection, place.time_field, begin, end)
 
 
-def _hot_elsewhere(engine: Any, scan: Scan, hot: places.Place, moved_count: int) -> Iterator[RawBatch]:
+def _hot_elsewhere(
+    engine: Any, scan: DatasetScan, hot: places.DatasetCollection, moved_count: int
+) -> Iterator[RawBatch]:
     """Yield the hot documents outside the bounds that have an older version in the view, and possibly others.
 
     The work is that of the smaller side: either the `_id`s of all are read, or those of the view are looked up.
@@ -136,7 +138,7 @@ def _hot_elsewhere(engine: Any, scan: Scan, hot: places.Place, moved_count: int)
         yield hot.documents.find(hot.collection, list(map(id_element, batch[0].to_pylist())))
 
 
-def _rows(scan: Scan, batches: Iterable[RawBatch]) -> Iterator[pa.RecordBatch]:
+def _rows(scan: DatasetScan, batches: Iterable[RawBatch]) -> Iterator[pa.RecordBatch]:
     names = [*arrow_schema(scan.columns).names]
     for batch in filter(len, batches):
         rows, _ = typed(batch, scan.dataset)

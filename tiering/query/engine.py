@@ -15,7 +15,7 @@ from psycopg2 import sql
 from tiering.model import EXACT_COLUMN, Column, Dataset, Form, Kind
 from tiering.model.table_time import time_of
 from tiering.policy.spans import EARLIEST
-from tiering.query.plan.aggregates import Summary
+from tiering.query.plan.aggregates import AggregateSummary
 from tiering.query.stores import duck
 from tiering.stores.arrow.types import EXACT_FIELD_ID
 from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, RAW_FIELD_ID
@@ -47,7 +47,7 @@ HALF_TYPED = (Kind.DECIMAL, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
 
 
 @dataclass(frozen=True, slots=True)
-class Bound:
+class BoundFilter:
     """A pushed-down filter with its constants evaluated."""
 
     column: str
@@ -63,7 +63,7 @@ class Bound:
 
 
 @dataclass(frozen=True, slots=True)
-class Scan:
+class DatasetScan:
     """The columns and rows to fetch from one dataset.
 
     Attributes:
@@ -75,13 +75,13 @@ class Scan:
 
     dataset: Dataset
     columns: tuple[Column, ...]
-    bounds: tuple[Bound, ...]
+    bounds: tuple[BoundFilter, ...]
     wants_exact: bool
     now: datetime | None = None
     warn: Callable[[str], None] = log.warning
     only_for_identity: frozenset[str] = frozenset()
-    value_bounds: tuple[Bound, ...] = ()
-    summary: Summary | None = None
+    value_bounds: tuple[BoundFilter, ...] = ()
+    summary: AggregateSummary | None = None
 
     @property
     def identity(self) -> tuple[str, ...]:
@@ -120,7 +120,7 @@ class Scan:
         lower = (b for b in self.bounds if b.column == self.dataset.time_column and b.operator in (">", ">=", "="))
         return max((min(self._times(bound)) for bound in lower), default=EARLIEST)
 
-    def _times(self, bound: Bound) -> Iterator[datetime]:
+    def _times(self, bound: BoundFilter) -> Iterator[datetime]:
         return filter(None, (time_of(self.dataset, value) for value in bound.values))
 
     def overlaps(self, begin: datetime | None, end: datetime | None) -> bool:
@@ -142,7 +142,7 @@ class Scan:
 
 
 @dataclass(frozen=True, slots=True)
-class Defaults:
+class ColumnDefaults:
     """The values of columns in the lake files that lack them, and their names in the files that have other ones.
 
     Attributes:
@@ -217,7 +217,7 @@ def single_threaded(engine: Any) -> Iterator[None]:
             engine.execute(f"SET threads = {threads:d}")
 
 
-def fill(engine: Any, scan: Scan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress) -> int:
+def fill(engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress) -> int:
     """Create or replace the DuckDB table `<dataset> <place>` from batches, and count their rows."""
     table = quoted(f"{scan.dataset.name} {place}")
     columns = ", ".join(f"{quoted(column.name)} {_duck_type(column)}" for column in scan.columns)
@@ -226,7 +226,7 @@ def fill(engine: Any, scan: Scan, place: str, batches: Iterable[pa.RecordBatch],
     return append(engine, scan, place, batches, progress)
 
 
-def append(engine: Any, scan: Scan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress) -> int:
+def append(engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress) -> int:
     """Add batches to the DuckDB table `<dataset> <place>`, and count their rows. Columns that they lack are NULL."""
     table, count = quoted(f"{scan.dataset.name} {place}"), 0
     for batch in batches:
@@ -240,7 +240,7 @@ def append(engine: Any, scan: Scan, place: str, batches: Iterable[pa.RecordBatch
     return count
 
 
-def fill_superseded(engine: Any, scan: Scan, groups: Sequence[tuple[pa.Array, datetime, datetime]]) -> None:
+def fill_superseded(engine: Any, scan: DatasetScan, groups: Sequence[tuple[pa.Array, datetime, datetime]]) -> None:
     """Create the table `<dataset> superseded`: the `_id`s to hide in the lake files, each with a time range."""
     table = quoted(f"{scan.dataset.name} superseded")
     with duck.mapped("fill", table):
@@ -254,7 +254,7 @@ def fill_superseded(engine: Any, scan: Scan, groups: Sequence[tuple[pa.Array, da
 # -- deduplication ----------------------------------------------------------------------------------------------
 
 
-def define_view(engine: Any, scan: Scan, files: Sequence[str], defaults: Defaults | None = None) -> None:
+def define_view(engine: Any, scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults | None = None) -> None:
     """Define the dataset as a view: late rows win over sealed ones, both win over warm and cold ones.
 
     `files` and `defaults` come from `lake.open_files`.
@@ -273,19 +273,19 @@ def define_view(engine: Any, scan: Scan, files: Sequence[str], defaults: Default
     if files:
         tests = _unless(scan, over) + _unless_superseded(engine, scan, is_first=not over)
         hashed = f"md5(r.{quoted(RAW_COLUMN)}) AS {quoted(MD5_COLUMN)}"
-        lake = _parquet(scan, files, defaults or Defaults())
+        lake = _parquet(scan, files, defaults or ColumnDefaults())
         parts.append(f"SELECT {listed.replace(quoted(MD5_COLUMN), hashed)} FROM {lake} AS r{tests}")
     with duck.mapped("define view", name):
         engine.execute(f"CREATE OR REPLACE TEMP VIEW {quoted(name)} AS {' UNION ALL '.join(parts)}")
 
 
-def _unless(scan: Scan, over: Sequence[str]) -> str:
+def _unless(scan: DatasetScan, over: Sequence[str]) -> str:
     same = " AND ".join(_same_value(scan, name) for name in scan.identity)
     tests = [f"NOT EXISTS (SELECT 1 FROM {table} AS o WHERE {same})" for table in over]
     return f" WHERE {' AND '.join(tests)}" if tests else ""
 
 
-def _unless_superseded(engine: Any, scan: Scan, *, is_first: bool) -> str:
+def _unless_superseded(engine: Any, scan: DatasetScan, *, is_first: bool) -> str:
     """Return the condition that hides documents superseded in another unit; empty if there are none, for speed."""
     if scan.dataset.form is not Form.DOCUMENTS:
         return ""
@@ -296,7 +296,7 @@ def _unless_superseded(engine: Any, scan: Scan, *, is_first: bool) -> str:
     return f" {'WHERE' if is_first else 'AND'} NOT EXISTS (SELECT 1 FROM {table} AS s WHERE {same})"
 
 
-def _same_value(scan: Scan, name: str) -> str:
+def _same_value(scan: DatasetScan, name: str) -> str:
     column = quoted(name)
     if name not in scan.exact_identity:
         return f"o.{column} = r.{column}"
@@ -305,7 +305,7 @@ def _same_value(scan: Scan, name: str) -> str:
     return f"(o.{column} = r.{column} OR (o.{column} IS NULL AND r.{column} IS NULL AND {left} = {right}))"
 
 
-def _parquet(scan: Scan, files: Sequence[str], defaults: Defaults) -> str:
+def _parquet(scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults) -> str:
     """Read lake files by field id, so that a column added after a file was written has its initial default."""
     fields = [(c.field_id, c.name, _duck_type(c)) for c in scan.columns if c.name not in (MD5_COLUMN, RAW_COLUMN)]
     if {MD5_COLUMN, RAW_COLUMN} & {c.name for c in scan.columns}:

@@ -11,7 +11,7 @@ from tiering.lifecycle.damage import describe_damage
 from tiering.model import Form
 from tiering.query.damage import find_damaged
 from tiering.query.defaults import lake_defaults
-from tiering.query.engine import Defaults, Scan
+from tiering.query.engine import ColumnDefaults, DatasetScan
 from tiering.query.stores import duck
 from tiering.stores.lake.compact import CompactedFile, list_compacted
 from tiering.stores.ledger.object_checks import LiveObject, list_damaged
@@ -21,16 +21,18 @@ from tiering.stores.opening import Stores
 log = logging.getLogger(__name__)
 
 
-def open_files(engine: Any, stores: Stores, scan: Scan, cold: Sequence[UnitRecord]) -> tuple[list[str], Defaults]:
+def open_files(
+    engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]
+) -> tuple[list[str], ColumnDefaults]:
     """Let DuckDB read the files with exactly the rows of these units; return them, and the values that they lack."""
     files = [record.location for record in cold]
     if not files:
-        return files, Defaults()
+        return files, ColumnDefaults()
     duck.connect_to_files(engine, stores.objects, files)
     with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
         suspects = list_damaged(connection)
         compacted = list_compacted(connection, scan.dataset.name) if len(files) > 1 else []
-    defaults = lake_defaults(engine, stores, scan, files) if scan.dataset.form is Form.TABLE else Defaults()
+    defaults = lake_defaults(engine, stores, scan, files) if scan.dataset.form is Form.TABLE else ColumnDefaults()
     # A location contains its content's hash, so this holds whatever has moved since `cold` was listed.
     wanted = set(files)
     usable = [file for file in compacted if wanted.issuperset(file.parts) and file.location not in suspects]

@@ -16,12 +16,12 @@ import pyarrow as pa
 from tiering import errors
 from tiering.model.text import format_bytes
 from tiering.query.engine import literal, quoted
-from tiering.query.plan.nodes import Origin
-from tiering.query.plan.operands import Macro, Purpose, refusal
+from tiering.query.plan.nodes import TextOrigin
+from tiering.query.plan.operands import Macro, MacroPurpose, refusal
 from tiering.query.plan.rewrite import INTERVAL_OF_PARTS, INTERVAL_PARTS
-from tiering.query.plan.text_types import DIGITS, Family, decimal_conversion
+from tiering.query.plan.text_types import DIGITS, ComparisonFamily, decimal_conversion
 from tiering.query.stores import catalog
-from tiering.query.views import View
+from tiering.query.views import DatasetView
 from tiering.stores.postgres.connection import Postgres
 
 RANKED_MAX, RANKED_BYTES_MAX = 1_000_000, 100_000_000
@@ -41,7 +41,7 @@ class Macros:
 
     engine: Any
     database: Postgres
-    views: Mapping[str, View]
+    views: Mapping[str, DatasetView]
 
     def define(self, macros: Iterable[Macro]) -> Iterator[str]:
         """Define the macros, and yield warnings about them.
@@ -50,32 +50,36 @@ class Macros:
             BadQuery: a constant is not of the column's type, the type has no order, or there are too many values.
         """
         # Grouping comes first, because it changes the texts in the views.
-        for macro in sorted(macros, key=lambda macro: macro.purpose is not Purpose.GROUPING):
+        for macro in sorted(macros, key=lambda macro: macro.purpose is not MacroPurpose.GROUPING):
             self._define(macro)
-            if macro.purpose is Purpose.GROUPING and self._respell(macro) and not macro.origin.type.is_number:
+            if macro.purpose is MacroPurpose.GROUPING and self._respell(macro) and not macro.origin.type.is_number:
                 names = ", ".join(macro.origin.names)
                 yield f"Equal values of {names} are spelled in several ways. The result uses one of them."
 
     def _define(self, macro: Macro) -> None:
         origin, kind = macro.origin, macro.origin.type
-        body, is_exact = kind.conversion, kind.family is Family.NATIVE
-        if kind.family is Family.NUMERIC:
+        body, is_exact = kind.conversion, kind.family is ComparisonFamily.NATIVE
+        if kind.family is ComparisonFamily.NUMERIC:
             texts, values = self._texts(origin)
             found = self.engine.execute(f"SELECT DISTINCT {DIGITS} FROM ({texts})", values).fetchall()
             body, is_exact = decimal_conversion([digits for (digits,) in found])
-        if macro.purpose is Purpose.EQUALITY:
+        if macro.purpose is MacroPurpose.EQUALITY:
             body = self._spelling(origin)
-        elif macro.purpose is not Purpose.VALUE and not is_exact:
+        elif macro.purpose is not MacroPurpose.VALUE and not is_exact:
             body = self._rank(macro)
-        problem = "is NaN, infinite or wider than 38 digits" if kind.family is Family.NUMERIC else "is not a plain list"
+        problem = (
+            "is NaN, infinite or wider than 38 digits"
+            if kind.family is ComparisonFamily.NUMERIC
+            else "is not a plain list"
+        )
         error = refusal(origin, f"has a value that {problem}")
-        if macro.purpose is Purpose.VALUE:
+        if macro.purpose is MacroPurpose.VALUE:
             body = body.replace("error(refusal)", f"error({literal(f'{error.cause}. {error.hint}')})")
         self.engine.execute(f"CREATE TEMP MACRO {macro.name}(x VARCHAR) AS {body}")
-        for definition in _OF_INTERVALS if kind.family is Family.INTERVAL else ():
+        for definition in _OF_INTERVALS if kind.family is ComparisonFamily.INTERVAL else ():
             self.engine.execute(f"CREATE OR REPLACE TEMP MACRO {definition}")
 
-    def _texts(self, origin: Origin) -> tuple[str, list[Any]]:
+    def _texts(self, origin: TextOrigin) -> tuple[str, list[Any]]:
         """Return a query for the texts `x` that an origin can yield, and its parameters."""
         parts, values = ["SELECT unnest(?::VARCHAR[]) AS x"], [sorted(origin.constants)]
         for dataset, column in sorted(origin.columns):
@@ -86,7 +90,7 @@ class Macros:
             values += bounds
         return " UNION ALL ".join(parts), values
 
-    def _spelling(self, origin: Origin) -> str:
+    def _spelling(self, origin: TextOrigin) -> str:
         """Return an expression that spells the constants as the stored values are spelled."""
         with _asking(origin):
             spelled = catalog.spellings(self.database, origin.type, sorted(origin.constants))
@@ -140,7 +144,7 @@ class Macros:
 
 
 @contextmanager
-def _asking(origin: Origin) -> Iterator[None]:
+def _asking(origin: TextOrigin) -> Iterator[None]:
     """Name the columns if PostgreSQL rejects a comparison."""
     try:
         yield

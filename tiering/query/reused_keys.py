@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tiering import errors
-from tiering.lifecycle.plan.fsck import Code, Finding
+from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
 from tiering.lifecycle.readable import is_out_of_lake
 from tiering.model.text import plural
 from tiering.query.api import query
@@ -15,7 +15,7 @@ from tiering.stores.opening import Stores
 NAMED_MAX = 5
 
 
-def find_reused_keys(stores: Stores) -> Iterator[Finding]:
+def find_reused_keys(stores: Stores) -> Iterator[FsckFinding]:
     """Yield a finding for each dataset that has rows with one key and different times. Deep archive is not read."""
     for dataset in (one for one in stores.policies.datasets if one.table_key and one.state == "moves"):
         units = stores.ledger.units(dataset.name, fingerprints=False)
@@ -27,9 +27,9 @@ def find_reused_keys(stores: Stores) -> Iterator[Finding]:
         try:
             rows = [list(row.values()) for row in query(stores, statement).to_pylist()]
         except errors.TieringError as exc:
-            yield Finding(Code.UNREADABLE, dataset.name, f"{exc.operation} {exc.subject}: {exc.cause}")
+            yield FsckFinding(FindingCode.UNREADABLE, dataset.name, f"{exc.operation} {exc.subject}: {exc.cause}")
             continue
         if rows:
             listed = ", ".join(f"({', '.join(map(str, row[:-1]))})" for row in rows)
             text = f"{plural(rows[0][-1], 'key')} with several rows: ({', '.join(dataset.table_key)}) = {listed}"
-            yield Finding(Code.REUSED_KEY, dataset.name, text)
+            yield FsckFinding(FindingCode.REUSED_KEY, dataset.name, text)

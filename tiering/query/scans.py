@@ -11,9 +11,9 @@ from typing import Any
 from tiering import errors
 from tiering.model import Column, Dataset, Form, Kind
 from tiering.policy.spans import EPOCH
-from tiering.query.engine import HALF_TYPED, Bound, Scan
+from tiering.query.engine import HALF_TYPED, BoundFilter, DatasetScan
 from tiering.query.plan.aggregates import find_summary
-from tiering.query.plan.syntax import Filter, Need, Node, count_filters
+from tiering.query.plan.syntax import ColumnFilter, DatasetNeed, Node, count_filters
 from tiering.query.stores import duck
 
 _NUMBERS = (Kind.INT2, Kind.INT4, Kind.INT8, Kind.FLOAT8, Kind.DECIMAL)
@@ -21,7 +21,9 @@ _TRUNCATED = (Kind.TIMESTAMP, Kind.DATE)
 """The cast of a constant to these can drop a part of it, so their bounds may let more rows pass than the query does."""
 
 
-def plan_scan(engine: Any, dataset: Dataset, select: Node, need: Need, columns: tuple[Column, ...]) -> Scan:
+def plan_scan(
+    engine: Any, dataset: Dataset, select: Node, need: DatasetNeed, columns: tuple[Column, ...]
+) -> DatasetScan:
     """Evaluate the constants of a dataset's filters, and return its scan."""
     wanted = set(need.columns)
     if need.wants_exact:
@@ -34,7 +36,7 @@ def plan_scan(engine: Any, dataset: Dataset, select: Node, need: Need, columns: 
     kinds = {c.name: c.kind for c in columns if not c.unknown_until}
     filters = [one for one in need.filters if one.column in kinds]
     bounds = [bound for one in filters if (bound := _evaluate(engine, one, kinds[one.column]))]
-    scan = Scan(
+    scan = DatasetScan(
         dataset,
         kept,
         tuple(bound for bound in bounds if bound.column in dataset.key),
@@ -51,7 +53,7 @@ def plan_scan(engine: Any, dataset: Dataset, select: Node, need: Need, columns: 
     return scan
 
 
-def _evaluate(engine: Any, condition: Filter, kind: Kind) -> Bound | None:
+def _evaluate(engine: Any, condition: ColumnFilter, kind: Kind) -> BoundFilter | None:
     """Evaluate a filter's constants as DuckDB would compare them. Return None if the pushdown is not safe."""
     values: list[Any] = []
     is_time = kind in (Kind.TIMESTAMPTZ, *_TRUNCATED)
@@ -68,7 +70,7 @@ def _evaluate(engine: Any, condition: Filter, kind: Kind) -> Bound | None:
         else:
             return None
     is_truncated = kind in _TRUNCATED and condition.operator in ("<", ">")
-    return Bound(condition.column, condition.operator + "=" * is_truncated, tuple(values))
+    return BoundFilter(condition.column, condition.operator + "=" * is_truncated, tuple(values))
 
 
 def _is_comparable(kind: Kind, operator: str, value: object) -> bool:

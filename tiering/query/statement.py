@@ -15,16 +15,16 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lifecycle.survey import dataset_named
 from tiering.model import EXACT_COLUMN, Form, Kind
-from tiering.query.engine import Scan
+from tiering.query.engine import DatasetScan
 from tiering.query.export.values import NUMBER_AS_TEXT
 from tiering.query.macros import Macros
-from tiering.query.plan.nodes import UNKNOWN, Field, Origin, is_plain_numeric
-from tiering.query.plan.operands import Macro, Operands
-from tiering.query.plan.rewrite import Rewriter
-from tiering.query.plan.syntax import DIALECT, ONLY_DATA, BadQuery, Need, Node, walk
+from tiering.query.plan.nodes import UNKNOWN, ResultField, TextOrigin, is_plain_numeric
+from tiering.query.plan.operands import Macro, OperandRewriter
+from tiering.query.plan.rewrite import StatementRewriter
+from tiering.query.plan.syntax import DIALECT, ONLY_DATA, BadQuery, DatasetNeed, Node, walk
 from tiering.query.stores import catalog, duck
 from tiering.query.summaries import over_summaries
-from tiering.query.views import View
+from tiering.query.views import DatasetView
 from tiering.stores.opening import Stores
 
 _OVERFLOW = re.compile(r"Overflow in \w+ of DECIMAL|Needed scale \d+")
@@ -40,7 +40,7 @@ _HINTS = (
 
 
 @dataclass(frozen=True, slots=True)
-class Prepared:
+class PreparedStatement:
     """A statement that is ready to run once its macros are defined.
 
     Attributes:
@@ -49,18 +49,18 @@ class Prepared:
 
     text: str
     macros: Sequence[Macro]
-    outputs: Sequence[Field]
+    outputs: Sequence[ResultField]
     warnings: Sequence[str]
 
 
-def prepare(engine: Any, stores: Stores, text: str, select: Node, scans: Sequence[Scan]) -> Prepared:
+def prepare(engine: Any, stores: Stores, text: str, select: Node, scans: Sequence[DatasetScan]) -> PreparedStatement:
     """Rewrite a statement that computes with columns that are stored as text, or whose scan has a summary.
 
     Raises:
         BadQuery: an operation on such a column cannot give PostgreSQL's answer.
     """
     datasets = {scan.dataset.name: _fields(stores, scan, EXACT_COLUMN in text.lower()) for scan in scans}
-    rewriter = Rewriter(Operands(text), partial(duck.expression_text, engine))
+    rewriter = StatementRewriter(OperandRewriter(text), partial(duck.expression_text, engine))
     rewritten, outputs, warnings = select, [], []
     if any(one.origin for fields in datasets.values() for one in fields):
         rewritten = deepcopy(select)
@@ -74,23 +74,29 @@ def prepare(engine: Any, stores: Stores, text: str, select: Node, scans: Sequenc
             "A cast to NUMERIC rounds to 3 decimal places in DuckDB. To keep more, write `::numeric(38, 10)`."
         )
     text = text if rewritten == select else duck.query_text(engine, rewritten)
-    return Prepared(text, list(rewriter.operands.macros.values()), outputs, warnings)
+    return PreparedStatement(text, list(rewriter.operands.macros.values()), outputs, warnings)
 
 
-def _fields(stores: Stores, scan: Scan, has_exact: bool) -> list[Field]:
+def _fields(stores: Stores, scan: DatasetScan, has_exact: bool) -> list[ResultField]:
     dataset = scan.dataset.name
     as_text = [c.name for c in scan.visible if c.kind is Kind.EXACT_TEXT and scan.dataset.form is not Form.DOCUMENTS]
     types = catalog.text_types(stores.hot, dataset_named(stores, dataset), as_text) if as_text else {}
-    origins = {name: Origin(kind, frozenset({(dataset, name)})) for name, kind in types.items()}
-    return [Field(c.name, origins.get(c.name)) for c in scan.visible] + ([Field(EXACT_COLUMN)] if has_exact else [])
+    origins = {name: TextOrigin(kind, frozenset({(dataset, name)})) for name, kind in types.items()}
+    return [ResultField(c.name, origins.get(c.name)) for c in scan.visible] + (
+        [ResultField(EXACT_COLUMN)] if has_exact else []
+    )
 
 
 def run(
-    engine: Any, stores: Stores, prepared: Prepared, fetched: Sequence[tuple[Scan, Need]], warn: Callable[[str], None]
+    engine: Any,
+    stores: Stores,
+    prepared: PreparedStatement,
+    fetched: Sequence[tuple[DatasetScan, DatasetNeed]],
+    warn: Callable[[str], None],
 ) -> pa.Table:
     """Run a statement on the datasets' views. Raises BadQuery with a hint that fits DuckDB's error."""
     with _explained(stores), duck.mapped("query", "SQL"):
-        views = {need.dataset: View(engine, scan, need) for scan, need in fetched}
+        views = {need.dataset: DatasetView(engine, scan, need) for scan, need in fetched}
         warnings = [*prepared.warnings, *Macros(engine, stores.hot, views).define(prepared.macros)]
         result = _execute(engine, prepared.text, list(views.values()))
         warnings += [warning for view in views.values() for warning in view.missing_values()]
@@ -99,7 +105,7 @@ def run(
     return _with_numbers_marked(result, prepared.outputs)
 
 
-def _execute(engine: Any, text: str, views: Sequence[View]) -> pa.Table:
+def _execute(engine: Any, text: str, views: Sequence[DatasetView]) -> pa.Table:
     """Execute a statement. After an overflow, repeat it with wider decimals, and then with fewer decimal places.
 
     Starting with 128 bits would slow down every query and change the types in exported files.
@@ -128,7 +134,7 @@ def _explained(stores: Stores) -> Iterator[None]:
         raise BadQuery("query", "SQL", exc.cause, hint.format(tables=tables)) from exc
 
 
-def _with_numbers_marked(result: pa.Table, outputs: Sequence[Field]) -> pa.Table:
+def _with_numbers_marked(result: pa.Table, outputs: Sequence[ResultField]) -> pa.Table:
     """Mark the text columns that hold numbers, so that an export does not treat them as text."""
     if len(outputs) != result.num_columns or any(one is UNKNOWN for one in outputs):
         return result

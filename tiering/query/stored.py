@@ -23,8 +23,8 @@ from tiering.policy.spans import EARLIEST
 from tiering.query.api import UNITS_HEATED_MAX, stored_view
 from tiering.query.engine import (
     HALF_TYPED,
-    Bound,
-    Scan,
+    BoundFilter,
+    DatasetScan,
     define_view,
     exact_member,
     fill,
@@ -48,7 +48,7 @@ _ORDINARY = re.compile(r"-?\d+(\.\d+)?(e[+-]\d+)?|\d{4}-\d\d-\d\d( [\d:.]+(\+00)
 
 
 @dataclass(frozen=True, slots=True)
-class Equality:
+class EqualityFilter:
     """A filter on one column.
 
     Attributes:
@@ -63,7 +63,7 @@ class Equality:
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class ResultSelection:
     """The columns, rows and order of a result.
 
     Attributes:
@@ -72,24 +72,24 @@ class Selection:
     """
 
     columns: Mapping[str, str]
-    filters: Sequence[Equality]
+    filters: Sequence[EqualityFilter]
     ranks: Mapping[str, Callable[[list[str]], Mapping[str, int]]]
     newest_first: bool
     limit: int
 
 
-def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: Selection, now: datetime) -> pa.Table:
+def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSelection, now: datetime) -> pa.Table:
     """Read a table's rows from all tiers, each once and in order. The last column is `_exact`. Raises like `query`."""
     named = {*selection.columns, *dataset.key, *(one.column for one in selection.filters)}
     columns = {column.name: column for column in read_layout(stores, dataset).live if column.name in named}
     if len(columns) < len(named) or any(columns[name].pg_type != kind for name, kind in selection.columns.items()):
         raise errors.StoreUnavailable("read", dataset.name, "its columns have just changed", "Retry.")
     keys = [
-        Bound(one.column, "=", tuple(one.texts))
+        BoundFilter(one.column, "=", tuple(one.texts))
         for one in selection.filters
         if one.column in dataset.key and one.texts and columns[one.column].kind in _PUSHED_DOWN
     ]
-    scan = Scan(dataset, tuple(columns.values()), (*_within(dataset, span), *keys), wants_exact=True, now=now)
+    scan = DatasetScan(dataset, tuple(columns.values()), (*_within(dataset, span), *keys), wants_exact=True, now=now)
     with stored_view(stores, scan) as engine:
         rows = f"{quoted(dataset.name)} AS t WHERE {_is_within(dataset, span)}"
         # Literal filters come first, so that fewer values are sifted.
@@ -104,12 +104,12 @@ def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: Selection
         return engine.execute(statement + (f" LIMIT {selection.limit}" if selection.limit else "")).to_arrow_table()
 
 
-def _within(dataset: Dataset, span: Span) -> tuple[Bound, Bound]:
+def _within(dataset: Dataset, span: Span) -> tuple[BoundFilter, BoundFilter]:
     last = max(span[1], EARLIEST + _TICK) - _TICK  # so that the unit that starts at the end is not read
     if is_epoch(dataset):
         first, end = epoch_number(dataset, span[0] + _TICK) - 1, epoch_number(dataset, span[1])
-        return Bound(dataset.time_column, ">=", (first,)), Bound(dataset.time_column, "<", (end,))
-    return Bound(dataset.time_column, ">=", (span[0],)), Bound(dataset.time_column, "<=", (last,))
+        return BoundFilter(dataset.time_column, ">=", (first,)), BoundFilter(dataset.time_column, "<", (end,))
+    return BoundFilter(dataset.time_column, ">=", (span[0],)), BoundFilter(dataset.time_column, "<=", (last,))
 
 
 def _is_within(dataset: Dataset, span: Span) -> str:
@@ -117,7 +117,7 @@ def _is_within(dataset: Dataset, span: Span) -> str:
     return f"{time} >= {begin} AND {time} < {end}"
 
 
-def _is_literal(column: Column, wanted: Equality) -> bool:
+def _is_literal(column: Column, wanted: EqualityFilter) -> bool:
     """Return whether DuckDB parses a filter's values without rounding, and compares them as PostgreSQL does."""
     if wanted.texts is None or column.kind is Kind.BYTES:
         return False
@@ -144,7 +144,7 @@ def _distinct(engine: Any, rows: str, column: Column) -> pa.Table:
     return engine.execute(f"SELECT DISTINCT {text} FROM {rows} AND {text} IS NOT NULL").to_arrow_table()
 
 
-def _condition(engine: Any, rows: str, column: Column, wanted: Equality) -> str:
+def _condition(engine: Any, rows: str, column: Column, wanted: EqualityFilter) -> str:
     tests = [f"{_text(column)} IS NULL"] if wanted.accepts_null else []
     if not _is_literal(column, wanted):
         batches = _distinct(engine, rows, column).to_batches(VALUES_AT_ONCE)
@@ -188,7 +188,7 @@ def read_lake_documents(
     stores.heat.touch(dataset.name, now, begins, texts.get("symbol", ()))
     wanted = (ID_COLUMN, RAW_COLUMN, dataset.time_column, *texts)
     columns = tuple(column for column in document_columns(dataset) if column.name in wanted)
-    scan = Scan(dataset, columns, _within(dataset, span), wants_exact=False)
+    scan = DatasetScan(dataset, columns, _within(dataset, span), wants_exact=False)
     tests = [_is_within(dataset, span)]
     for name, values in texts.items():
         tests.append(f"({quoted(name)} IN ({', '.join(map(_any_text, values)) or 'NULL'}) OR {quoted(name)} IS NULL)")

@@ -11,15 +11,15 @@ import pyarrow as pa
 from psycopg2 import sql
 
 from tiering.model import EXACT_COLUMN, Kind
-from tiering.query.engine import Progress, Scan, fill, quoted
-from tiering.query.plan.aggregates import Summary, combining
+from tiering.query.engine import DatasetScan, Progress, fill, quoted
+from tiering.query.plan.aggregates import AggregateSummary, combining
 from tiering.query.plan.syntax import Node
 from tiering.query.stores import duck
 
 _PLACE, _UNCHECKED = "summary", "aggregates"
 
 
-def summarised(summary: Summary, rows: sql.Composable) -> sql.Composable:
+def summarised(summary: AggregateSummary, rows: sql.Composable) -> sql.Composable:
     """Return the PostgreSQL relation that has the summary's columns for a relation's rows."""
     groups = [
         sql.SQL('{0} COLLATE "C" AS {0}' if column.kind is Kind.TEXT else "{0}").format(sql.Identifier(column.name))
@@ -38,13 +38,13 @@ def summarised(summary: Summary, rows: sql.Composable) -> sql.Composable:
     return sql.SQL("(SELECT {} FROM {} GROUP BY {}) AS summary").format(listed, rows, sql.SQL(_positions(summary)))
 
 
-def clear(engine: Any, scan: Scan) -> None:
+def clear(engine: Any, scan: DatasetScan) -> None:
     """Create the empty table of PostgreSQL's results, if the scan has a summary."""
     if scan.summary:
         fill(engine, replace(scan, columns=scan.summary.columns), _PLACE, (), lambda *_: None)
 
 
-def add(engine: Any, scan: Scan, batches: Iterable[pa.RecordBatch], progress: Progress) -> bool:
+def add(engine: Any, scan: DatasetScan, batches: Iterable[pa.RecordBatch], progress: Progress) -> bool:
     """Add results and return True, unless one has a value such as NaN. A query must see that row, to warn of it."""
     assert scan.summary, "only then are there results"
     fill(engine, replace(scan, columns=scan.summary.columns), _UNCHECKED, batches, progress)
@@ -56,7 +56,7 @@ def add(engine: Any, scan: Scan, batches: Iterable[pa.RecordBatch], progress: Pr
     return True
 
 
-def over_summaries(engine: Any, select: Node, scan: Scan, summary: Summary) -> Node:
+def over_summaries(engine: Any, select: Node, scan: DatasetScan, summary: AggregateSummary) -> Node:
     """Rewrite a SELECT to read both the summaries and the dataset's view, which lacks the rows that they cover."""
     groups = [quoted(column.name) for column in summary.groups]
     computed, fetched = [*groups], [*groups]
@@ -71,9 +71,9 @@ def over_summaries(engine: Any, select: Node, scan: Scan, summary: Summary) -> N
     return combining(select, summary, source, partial(duck.expression_text, engine))
 
 
-def _table(scan: Scan) -> str:
+def _table(scan: DatasetScan) -> str:
     return quoted(f"{scan.dataset.name} {_PLACE}")
 
 
-def _positions(summary: Summary) -> str:
+def _positions(summary: AggregateSummary) -> str:
     return ", ".join(str(number + 1) for number in range(len(summary.groups))) or "()"

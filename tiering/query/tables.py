@@ -22,7 +22,7 @@ from tiering.model import Column, Kind, Tier
 from tiering.policy.spans import joined, overlaps
 from tiering.query import summaries
 from tiering.query.defaults import warn_of_unknown
-from tiering.query.engine import Progress, Scan, define_view, fill, single_threaded
+from tiering.query.engine import DatasetScan, Progress, define_view, fill, single_threaded
 from tiering.query.lake import open_files
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import homes as homes_of
@@ -42,7 +42,7 @@ TABLES_PER_STATEMENT = 100
 """Tables per statement. Each costs planning time and two locks, and a server has locks for a few thousand tables."""
 
 
-def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[datetime]:
+def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime]:
     """Load a dataset's hot and warm rows into DuckDB, and define its view over them and the lake files.
 
     Returns:
@@ -74,7 +74,7 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
             away = joined([*gone, *((p.begin, p.end) for p in sealed if p.begin and p.end)])
             if scan.dataset.table:  # the owner may have created a partition again, whose rows are then late rows
                 late += [p.name for p in attached if p.begin and p.end and overlaps(p.begin, p.end, away)]
-            reader = _Reader(engine, hot, scan, "late", progress)
+            reader = _PlaceReader(engine, hot, scan, "late", progress)
             end = max((end for _, end in away), default=None)
             newer = reader.fill(reader.overriding(list(_late_rows(hot, scan, late)), end))
             tables.require_not_rewritten(hot, [*late, scan.dataset.hot_table, scan.dataset.root.hot_table])
@@ -89,7 +89,7 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
             newer += reader.fill(reader.rows(relations, scan.columns, [bound.as_sql() for bound in scan.bounds]))
             tables.require_not_rewritten(hot, [*once, *(p.name for p in twice)])
             homes = [r for r in records if r.tier is Tier.WARM and scan.overlaps(r.unit.begin, r.unit.end)]
-            _fill_warm(stores, _Reader(engine, warm, scan, "warm", progress), homes, may_be_hidden=newer > 0)
+            _fill_warm(stores, _PlaceReader(engine, warm, scan, "warm", progress), homes, may_be_hidden=newer > 0)
             tables.require_not_rewritten(warm, [record.location for record in homes])
     cold = [r for r in records if r.tier is Tier.COLD and scan.overlaps(r.unit.begin, r.unit.end)]
     if scan.now:
@@ -100,7 +100,7 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
     return [p.begin for p in parts if p.begin] + [record.unit.begin for record in [*homes, *cold]]
 
 
-def _late_rows(hot: Connection, scan: Scan, late: Sequence[str]) -> Iterator[sql.Composable]:
+def _late_rows(hot: Connection, scan: DatasetScan, late: Sequence[str]) -> Iterator[sql.Composable]:
     """Yield the late partition or the owner's ordinary table; for a child, also its late table."""
     if not scan.dataset.parent:
         yield from map(identifier, late)
@@ -112,7 +112,9 @@ def _late_rows(hot: Connection, scan: Scan, late: Sequence[str]) -> Iterator[sql
         yield unless.format(aligned, owned, equal("dated", scan.dataset.key, "l"))
 
 
-def _sealed_rows(hot: Connection, scan: Scan, parts: Sequence[str], attached: Set[str]) -> Iterator[sql.Composable]:
+def _sealed_rows(
+    hot: Connection, scan: DatasetScan, parts: Sequence[str], attached: Set[str]
+) -> Iterator[sql.Composable]:
     """Yield partitions with the present columns, which those not `attached` get only with the next run."""
     if parts:
         align = aligner(hot, tables.sealed_parent(scan.dataset.name), scan.columns)
@@ -120,12 +122,12 @@ def _sealed_rows(hot: Connection, scan: Scan, parts: Sequence[str], attached: Se
 
 
 @dataclass(frozen=True, slots=True)
-class _Reader:
+class _PlaceReader:
     """Reads one place of a dataset in a snapshot. Only the rows of `overriding` can hide others."""
 
     engine: Any
     connection: Connection
-    scan: Scan
+    scan: DatasetScan
     place: str
     progress: Progress
 
@@ -190,7 +192,7 @@ class _Reader:
             execute(self.connection, "ROLLBACK TO SAVEPOINT before_group")
 
 
-def _fill_warm(stores: Stores, warm: _Reader, records: Sequence[UnitRecord], *, may_be_hidden: bool) -> None:
+def _fill_warm(stores: Stores, warm: _PlaceReader, records: Sequence[UnitRecord], *, may_be_hidden: bool) -> None:
     """Load warm units. Compressed ones come as whole segments, unless the server can filter out rows by their time."""
     scan, dataset, connection = warm.scan, warm.scan.dataset, warm.connection
     columns = scan.columns if may_be_hidden else scan.visible

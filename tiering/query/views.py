@@ -8,18 +8,18 @@ from typing import Any
 
 from tiering.model import EXACT_COLUMN, Form, Kind
 from tiering.model.text import plural
-from tiering.query.engine import HALF_TYPED, Scan, literal, quoted
-from tiering.query.plan.syntax import Need
+from tiering.query.engine import HALF_TYPED, DatasetScan, literal, quoted
+from tiering.query.plan.syntax import DatasetNeed
 from tiering.query.plan.text_types import WIDE_DIGITS
 
 
 @dataclass(slots=True)
-class View:
+class DatasetView:
     """A dataset's view in DuckDB. The scan must include `_exact`, which the view has only if the statement names it."""
 
     engine: Any
-    scan: Scan
-    need: Need
+    scan: DatasetScan
+    need: DatasetNeed
     _replaced: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:

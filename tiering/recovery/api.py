@@ -18,7 +18,7 @@ from typing import Any
 from tiering import errors
 from tiering.backup.api import LOGGED, backups_of
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.interface import Restored, StoreBackups
+from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import vault_of
 from tiering.context import load_policies
@@ -38,7 +38,7 @@ from tiering.recovery.live import EraseAgain
 from tiering.recovery.notify import Delivery, Notice, send
 from tiering.recovery.plan import destinations
 from tiering.recovery.plan.report import document_of
-from tiering.recovery.run import Kit
+from tiering.recovery.run import DrillKit
 from tiering.settings import RecoverySettings, load_recovery_settings, load_settings, load_url, read_policies
 from tiering.stores.keyring import Keyring
 from tiering.stores.mongo.server.connection import with_database
@@ -46,7 +46,7 @@ from tiering.stores.objects.backups import backup_objects
 from tiering.stores.postgres.connection import Postgres, fetch
 
 
-def kit_of(settings: RecoverySettings) -> Kit:
+def kit_of(settings: RecoverySettings) -> DrillKit:
     """Build a drill's kit from the contents of the vault.
 
     Raises:
@@ -58,7 +58,9 @@ def kit_of(settings: RecoverySettings) -> Kit:
     sources = backed_up_sources(Catalogue(vault), settings.scratch_dir)
     objectives, strategy = parse_objectives(policies, file), parse_strategy(policies, file)
     cadence = {rules.store: min(map(longest_pause, rules.schedules)) for rules in strategy.stores}
-    return Kit(vault, sources, objectives, cadence, frozenset(cadence.keys() & LOGGED).difference(strategy.archived))
+    return DrillKit(
+        vault, sources, objectives, cadence, frozenset(cadence.keys() & LOGGED).difference(strategy.archived)
+    )
 
 
 def backed_up_sources(catalogue: Catalogue, scratch_dir: Path | None) -> list[StoreBackups]:
@@ -137,7 +139,7 @@ def _describe_if_reachable(*, recount: bool = False) -> None:
         baseline.describe_primary(recount=recount)
 
 
-def _finds_no_rows(vault: Vault, statement: str, restored: Restored) -> bool:
+def _finds_no_rows(vault: Vault, statement: str, restored: RestoredStore) -> bool:
     url = with_database(restored.url, baseline.newest(vault).site["hot_pg"])
     with (
         closing(Postgres(url, "restored PostgreSQL")) as database,

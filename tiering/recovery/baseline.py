@@ -36,7 +36,7 @@ FILE = "file:"
 
 
 @dataclass(frozen=True, slots=True)
-class Baseline:
+class PrimaryBaseline:
     """The primary at one time.
 
     Attributes:
@@ -54,7 +54,7 @@ class Baseline:
 
 def take(
     stores: Stores, site: Mapping[str, str], now: datetime, known_rows: Mapping[str, int] | None = None
-) -> Baseline:
+) -> PrimaryBaseline:
     """Describe the databases that `site` names. For `known_rows`, see `probes.count_rows`."""
     from tiering.recovery.probes import count_rows  # deferred: it imports the query engine
 
@@ -69,10 +69,10 @@ def take(
     with suppress(errors.PolicyError):  # lint and the drill report it
         if objectives := find_objectives(site["policies"], "the policy file"):
             probe_rows = count_rows(stores, objectives, known_rows)
-    return Baseline(now, dict(site), shapes, probe_rows)
+    return PrimaryBaseline(now, dict(site), shapes, probe_rows)
 
 
-def keep(vault: Vault, baseline: Baseline) -> bool:
+def keep(vault: Vault, baseline: PrimaryBaseline) -> bool:
     """Store a baseline if it differs from the newest one; return whether it was stored."""
     last = _first_readable(vault, _names(vault)[-1:])
     if last and replace(last, taken_at=baseline.taken_at) == baseline:
@@ -87,7 +87,7 @@ def keep(vault: Vault, baseline: Baseline) -> bool:
     return True
 
 
-def around(vault: Vault, at: datetime) -> tuple[Baseline | None, Baseline | None]:
+def around(vault: Vault, at: datetime) -> tuple[PrimaryBaseline | None, PrimaryBaseline | None]:
     """Return the last baseline at or before a time, and the first one after it; None where there is none.
 
     Raises:
@@ -105,7 +105,7 @@ def around(vault: Vault, at: datetime) -> tuple[Baseline | None, Baseline | None
     return before, after
 
 
-def newest(vault: Vault) -> Baseline:
+def newest(vault: Vault) -> PrimaryBaseline:
     """Return the newest baseline. Raises NotFound if there is none."""
     baseline = around(vault, datetime.max.replace(tzinfo=UTC))[0]
     assert baseline is not None
@@ -162,17 +162,17 @@ def _taken_at(name: str) -> datetime:
     return datetime.strptime(name[len(PREFIX) :].removesuffix(".json"), NAME_FORMAT).replace(tzinfo=UTC)
 
 
-def _first_readable(vault: Vault, names: list[str]) -> Baseline | None:
+def _first_readable(vault: Vault, names: list[str]) -> PrimaryBaseline | None:
     for name in names:
         with suppress(errors.KeyMissing):
             return _read(vault, name)
     return None
 
 
-def _read(vault: Vault, name: str) -> Baseline:
+def _read(vault: Vault, name: str) -> PrimaryBaseline:
     body = parse_json(vault.read(name), "read", name)
     try:
         taken_at = datetime.fromisoformat(body["taken_at"])
-        return Baseline(taken_at, body["site"], body["shapes"], body.get("probe_rows", {}))
+        return PrimaryBaseline(taken_at, body["site"], body["shapes"], body.get("probe_rows", {}))
     except (ValueError, TypeError, KeyError) as exc:
         raise errors.CorruptCopy("read", name, f"it is not a valid baseline: {exc}") from exc

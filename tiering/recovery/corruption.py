@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from tiering import errors
-from tiering.backup.interface import Restored, StoreBackups
+from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.plan.heartbeat import validate_chain
 from tiering.model.recovery import Beat, Window
 from tiering.model.text import plural
 from tiering.recovery.plan.drill import choose, last_good, next_to_try
 
-Check = Callable[[Restored], bool]
+Check = Callable[[RestoredStore], bool]
 """Returns whether the data of a restored store is good."""
 
 CANDIDATES_MAX = 4096
@@ -72,7 +72,7 @@ def find_last_good(
 
 
 def _is_good(
-    backups: StoreBackups, restored: Restored, site: Mapping[str, str], check: Check | None, since: Beat | None
+    backups: StoreBackups, restored: RestoredStore, site: Mapping[str, str], check: Check | None, since: Beat | None
 ) -> bool:
     if check is not None:
         return check(restored)

@@ -39,7 +39,7 @@ from tiering.recovery import baseline
 from tiering.recovery.corruption import Check, find_last_good
 from tiering.recovery.plan import drill as plan
 from tiering.recovery.restored_point import RestoredPoint
-from tiering.recovery.run import Kit, Run, code_of
+from tiering.recovery.run import DrillKit, DrillRun, code_of
 
 GRACE = timedelta(hours=1)
 """How long after its scheduled time a backup counts as stale; it needs time to run."""
@@ -62,7 +62,7 @@ class RecoveryDrill:
 
     def __init__(
         self,
-        kit: Kit,
+        kit: DrillKit,
         tier: int,
         incident: Incident,
         *,
@@ -79,7 +79,7 @@ class RecoveryDrill:
         absent = _find_absent(kit)
         scope = plan.scope_of(objective, incident, kit.objectives.recoveries[incident], seed, absent)
         happened = incident_at or began_at
-        run = Run(kit, objective, incident, scope, seed, happened, happened, began_at, began=began)
+        run = DrillRun(kit, objective, incident, scope, seed, happened, happened, began_at, began=began)
         noted = [store for store in sorted(absent) if store in objective.stores or store in kit.cadence]
         run.notes += [f"this platform has no {store}, so none was restored" for store in noted]
         run.notes += [f"backup_strategy has no {store}" for store in scope.stores if store not in kit.cadence]
@@ -190,7 +190,7 @@ class RecoveryDrill:
 
 
 def run_drill(
-    kit: Kit,
+    kit: DrillKit,
     tier: int,
     incident: Incident,
     *,
@@ -235,7 +235,7 @@ def _in_parallel(action: Callable[[str], None], sources: Sequence[str]) -> None:
 # -- choosing ------------------------------------------------------------------------------------------------------
 
 
-def _find_absent(kit: Kit) -> frozenset[StoreName]:
+def _find_absent(kit: DrillKit) -> frozenset[StoreName]:
     """Return the stores that the platform does not have, according to its baseline.
 
     A server that has backups counts as present, so that a URL which was unset by mistake cannot make a drill pass.
@@ -247,7 +247,7 @@ def _find_absent(kit: Kit) -> frozenset[StoreName]:
     return frozenset()
 
 
-def _find_windows(run: Run) -> list[tuple[StoreBackups, Window]]:
+def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
     """Find each store's recovery window. A missing or stale backup is a defect."""
     pairs = []
     for backups in run.kit.sources:
@@ -278,7 +278,9 @@ def _find_windows(run: Run) -> list[tuple[StoreBackups, Window]]:
     return pairs
 
 
-def _search(run: Run, pairs: Sequence[tuple[StoreBackups, Window]], latest: datetime, check: Check | None) -> datetime:
+def _search(
+    run: DrillRun, pairs: Sequence[tuple[StoreBackups, Window]], latest: datetime, check: Check | None
+) -> datetime:
     """Find the last recovery target before the corruption; if there is none, return the latest."""
     chosen = plan.choose_searched([window for _, window in pairs])
     if chosen is None:
@@ -302,7 +304,7 @@ def _search(run: Run, pairs: Sequence[tuple[StoreBackups, Window]], latest: date
 # -- reporting -----------------------------------------------------------------------------------------------------
 
 
-def _report(run: Run, points: Sequence[RecoveryPoint], common: Beat | None) -> DrillReport:
+def _report(run: DrillRun, points: Sequence[RecoveryPoint], common: Beat | None) -> DrillReport:
     waited = max(timedelta(0), run.began_at - run.incident_at)
     measured = []
     for component in run.scope.components:
@@ -332,7 +334,7 @@ def _report(run: Run, points: Sequence[RecoveryPoint], common: Beat | None) -> D
     )
 
 
-def _note_snapshots(run: Run) -> None:
+def _note_snapshots(run: DrillRun) -> None:
     """Note the age of the Redis snapshot, which does not count towards any RPO."""
     ages = {store: run.loss_until - at for store, at in run.reached.items() if store in run.scope.stores}
     if age := ages.get(StoreName.REDIS):
@@ -342,7 +344,7 @@ def _note_snapshots(run: Run) -> None:
         )
 
 
-def _rpo(run: Run, component: str) -> timedelta | None:
+def _rpo(run: DrillRun, component: str) -> timedelta | None:
     """Measure the data loss: from the last write that all of the component's stores have to the incident."""
     stores = {store for probe in run.scope.probes if probe.component == component for store in probe.stores}
     records = stores - {StoreName.CONFIGURATION, StoreName.REDIS}

@@ -46,13 +46,13 @@ _PURPOSE = b"tiering evidence ed25519"
 
 
 @dataclass(frozen=True, slots=True)
-class Signer:
+class EvidenceSigner:
     """An Ed25519 key derived from a secret. `repr` shows only the public key."""
 
     _private: Ed25519PrivateKey
 
     @classmethod
-    def of(cls, master: bytes) -> Signer:
+    def of(cls, master: bytes) -> EvidenceSigner:
         """Derive the key from 32 secret bytes."""
         return cls(Ed25519PrivateKey.from_private_bytes(HKDF(SHA256(), 32, None, _PURPOSE).derive(master)))
 
@@ -70,7 +70,9 @@ class Signer:
         return record | {"signature": b64encode(self._private.sign(_canonical(record))).decode()}
 
 
-def keep(vault: Vault, signer: Signer, name: str, document: Mapping[str, Any], file: Path | None) -> dict[str, Any]:
+def keep(
+    vault: Vault, signer: EvidenceSigner, name: str, document: Mapping[str, Any], file: Path | None
+) -> dict[str, Any]:
     """Sign a document and store it in the vault, and optionally in a file with mode 0600.
 
     Raises:
@@ -181,7 +183,7 @@ def _refuse(cause: str, hint: str = "") -> errors.CorruptCopy:
     return errors.CorruptCopy("verify", "evidence", cause, hint)
 
 
-def signers_of(settings: Settings | RecoverySettings) -> list[Signer]:
+def signers_of(settings: Settings | RecoverySettings) -> list[EvidenceSigner]:
     """Derive the signing keys. The first one signs; all of them verify.
 
     Raises:
@@ -196,4 +198,4 @@ def signers_of(settings: Settings | RecoverySettings) -> list[Signer]:
         if len(own) != 32:
             raise errors.SettingsError("read", "TIERING_EVIDENCE_KEY", "it is not 32 bytes in base64")
         masters = (own, *masters)
-    return [Signer.of(master) for master in masters]
+    return [EvidenceSigner.of(master) for master in masters]

@@ -52,7 +52,7 @@ _SECOND = timedelta(seconds=1)
 
 
 @dataclass
-class Lane:
+class HeartbeatLane:
     """One store's queue of heartbeats, and its status.
 
     Attributes:
@@ -83,7 +83,7 @@ class HeartbeatWriter:
     def __init__(
         self, ledgers: Sequence[BeatLedger], alarm: Callable[[str, str], None] | None = None, *, new_chain: bool = False
     ) -> None:
-        self.lanes = [Lane(ledger) for ledger in ledgers]
+        self.lanes = [HeartbeatLane(ledger) for ledger in ledgers]
         self.last: Beat | None = None
         self._alarm = alarm or partial(log.error, "%s does not accept heartbeats: %s")
         self._new_chain = new_chain
@@ -138,7 +138,7 @@ class HeartbeatWriter:
                     lane.pending.append(previous)
                     lane.wakes.set()
 
-    def _write(self, lane: Lane) -> None:
+    def _write(self, lane: HeartbeatLane) -> None:
         silent_since, has_alarmed, written = _now(), False, 0
         while not self._ending.is_set() or (lane.pending and not lane.problem):
             batch = [lane.pending[index] for index in range(min(BATCH, len(lane.pending)))]
@@ -193,14 +193,14 @@ def _until_next_second() -> float:
     return 1.0 - datetime.now(UTC).microsecond / 1_000_000
 
 
-class Claim:
+class HeartbeatLock:
     """The PostgreSQL lock that allows only one heartbeat service. It is taken again after a server restart."""
 
     def __init__(self, database: Postgres) -> None:
         self._database, self._held = database, ExitStack()
         self._is_held: Callable[[], bool] = lambda: False
 
-    def __enter__(self) -> Claim:
+    def __enter__(self) -> HeartbeatLock:
         self.renew()
         return self
 
@@ -221,19 +221,19 @@ class Claim:
             self._is_held = self._held.enter_context(self._database.exclusive("heartbeat", "the stores", hint))
 
 
-class Heartbeat(Service):
+class HeartbeatService(Service):
     """The `tiering heartbeat` service: writes the heartbeats, and keeps the primary's baseline up to date."""
 
     def __init__(self, report: Reporter, new_chain: bool = False, seconds: float = math.inf) -> None:
         self._report, self._new_chain, self._seconds = report, new_chain, seconds
         self._settings = load_settings()
-        self._lanes: Sequence[Lane] = ()
+        self._lanes: Sequence[HeartbeatLane] = ()
 
     @override
     def run(self, stop: threading.Event) -> None:
         with (
             open_stores(self._settings, load_policies(self._settings.policies)) as stores,
-            Claim(stores.hot) as claim,
+            HeartbeatLock(stores.hot) as claim,
             HeartbeatWriter(ledgers_of(stores), self._alarm, new_chain=self._new_chain) as writer,
         ):
             self._lanes = writer.lanes

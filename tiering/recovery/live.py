@@ -24,11 +24,11 @@ from tiering.backup.vault.opening import bucket_of
 from tiering.context import load_policies
 from tiering.embedded import Stack, restored
 from tiering.embedded.stack import REGIONS
-from tiering.embedded.state import State
+from tiering.embedded.state import StackState
 from tiering.lifecycle import marks
 from tiering.model.backup import StoreName
 from tiering.model.reconcile import Reconciled
-from tiering.recovery.heartbeat import Claim, HeartbeatWriter, ledgers_of
+from tiering.recovery.heartbeat import HeartbeatLock, HeartbeatWriter, ledgers_of
 from tiering.recovery.stores import ledger
 from tiering.settings import Settings, load_settings
 from tiering.stores.mongo.server.connection import places_of
@@ -43,7 +43,7 @@ RECONCILED = (StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.LAKE)
 
 
 @dataclass(frozen=True)
-class Live:
+class LiveDestinations:
     """The destinations of a recovery that are the configured stores.
 
     Attributes:
@@ -79,7 +79,7 @@ def without_start_hint(summary: str) -> str:
     return re.sub(r"\. Start PostgreSQL on .*?(?=; the previous contents|$)", "", summary)
 
 
-def find_live(chosen: Sequence[tuple[StoreBackups, str]]) -> Live | None:
+def find_live(chosen: Sequence[tuple[StoreBackups, str]]) -> LiveDestinations | None:
     """Compare destinations with the settings; None if there is only a recovery kit."""
     try:
         settings = load_settings()
@@ -90,7 +90,7 @@ def find_live(chosen: Sequence[tuple[StoreBackups, str]]) -> Live | None:
     stack = directories[0].parent if StoreName.POSTGRESQL in stores and len(directories) == 1 else None
     if stack and (stack.parent.name == REGIONS or (stack / REGIONS).exists()):
         stack = None  # only the lease says whether this region may start as the primary
-    return Live(settings, stores, stack, is_waiting=bool(directories) and stack is None)
+    return LiveDestinations(settings, stores, stack, is_waiting=bool(directories) and stack is None)
 
 
 def _is_live(settings: Settings, store: StoreName, place: str) -> bool:
@@ -98,7 +98,7 @@ def _is_live(settings: Settings, store: StoreName, place: str) -> bool:
     match store:
         case StoreName.POSTGRESQL:
             data = Path(place).resolve()
-            port = State(data.parent).known_port("postgres") if data.name == "postgres" else None
+            port = StackState(data.parent).known_port("postgres") if data.name == "postgres" else None
             return any(_address(url.get_secret_value()) == f"127.0.0.1:{port}" for url in urls)
         case StoreName.MONGODB:
             return any(places_of(url) & places_of(SecretStr(place)) for url in urls)
@@ -142,6 +142,6 @@ def _start_new_chain(stores: Stores) -> None:
     """Start a new heartbeat chain, because a restored store lacks the end of the old one and would fail its drills."""
     ledgers = ledgers_of(stores)
     if ledgers[0].read(1):
-        with suppress(errors.LeaseHeld), Claim(stores.hot), HeartbeatWriter(ledgers, new_chain=True):
+        with suppress(errors.LeaseHeld), HeartbeatLock(stores.hot), HeartbeatWriter(ledgers, new_chain=True):
             return
         log.warning("the heartbeat service is running; stop it, then run `tiering heartbeat --new-chain --seconds 5`")

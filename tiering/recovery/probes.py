@@ -17,11 +17,11 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.interface import Restored
+from tiering.backup.interface import RestoredStore
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan import audit as chain
-from tiering.lifecycle.plan.fsck import Code
+from tiering.lifecycle.plan.fsck import FindingCode
 from tiering.model import Form, StorageClass
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Objectives, Probe, ProbeQuery
@@ -33,7 +33,7 @@ from tiering.query.plan.syntax import BadQuery
 from tiering.recovery.plan.drill import key_of_query
 from tiering.recovery.stores import probes as statements
 from tiering.recovery.stores import queries
-from tiering.recovery.stores.queries import Answer
+from tiering.recovery.stores.queries import QueryAnswer
 from tiering.settings import Settings
 from tiering.stores.ledger import audit
 from tiering.stores.mongo.server.connection import with_database
@@ -55,12 +55,12 @@ class RestoredPlatform:
     """The restored servers, the same servers opened as the platform's stores, and the default timeout of a query."""
 
     stores: Stores
-    copies: Mapping[StoreName, Restored]
+    copies: Mapping[StoreName, RestoredStore]
     timeout: timedelta
 
 
 @contextmanager
-def open_restored(site: Mapping[str, str], copies: Sequence[Restored]) -> Iterator[Stores]:
+def open_restored(site: Mapping[str, str], copies: Sequence[RestoredStore]) -> Iterator[Stores]:
     """Open restored servers the way the platform opens its own."""
     urls = {f"{copy.store}/{copy.source}": copy.url for copy in copies}
     values: dict[str, Any] = {"s3_url": "http://127.0.0.1:1", "s3_access_key": "none", "s3_secret_key": "none"}
@@ -82,7 +82,7 @@ def open_restored(site: Mapping[str, str], copies: Sequence[Restored]) -> Iterat
         yield replace(stores, is_reconciling=True)
 
 
-def run_probe(platform: RestoredPlatform, probe: Probe) -> Answer:
+def run_probe(platform: RestoredPlatform, probe: Probe) -> QueryAnswer:
     """Run one probe. The answer of a built-in one has only a summary.
 
     Raises:
@@ -94,8 +94,8 @@ def run_probe(platform: RestoredPlatform, probe: Probe) -> Answer:
     if probe.query is not None:
         return ask(platform.stores, redis, probe.query, platform.timeout)
     if StoreName.REDIS in probe.stores:
-        return Answer(0, statements.write_to_redis(redis))
-    return Answer(0, _BY_NAME[probe.name](platform))
+        return QueryAnswer(0, statements.write_to_redis(redis))
+    return QueryAnswer(0, _BY_NAME[probe.name](platform))
 
 
 def count_rows(stores: Stores, objectives: Objectives, known: Mapping[str, int] | None) -> dict[str, int]:
@@ -128,7 +128,7 @@ def _may_thaw(stores: Stores, read: ProbeQuery) -> bool:
     return any(StorageClass.DEEP_ARCHIVE in dict(dataset.storage) for dataset in named)
 
 
-def ask(stores: Stores, redis: SecretStr, read: ProbeQuery, timeout: timedelta, *, is_dry: bool = False) -> Answer:
+def ask(stores: Stores, redis: SecretStr, read: ProbeQuery, timeout: timedelta, *, is_dry: bool = False) -> QueryAnswer:
     """Run a query of the policy file. With `is_dry`, only have the server check it. Raises like `run_probe`."""
     limit, rows_max, is_warm = read.timeout or timeout, max(ROWS_MAX, read.rows_min), read.database == "warm"
     match read.store:
@@ -145,13 +145,13 @@ def ask(stores: Stores, redis: SecretStr, read: ProbeQuery, timeout: timedelta, 
     except BadQuery as exc:
         raise queries.bad_probe("the lake", exc.cause) from exc
     summary = table[queries.SUMMARY][0].as_py() if table.num_rows and queries.SUMMARY in table.column_names else None
-    return Answer(table.num_rows, str(summary or "")[: queries.SUMMARY_LENGTH_MAX])
+    return QueryAnswer(table.num_rows, str(summary or "")[: queries.SUMMARY_LENGTH_MAX])
 
 
 def _postgres(platform: RestoredPlatform) -> str:
     """Commit a transaction, and verify the audit trail's hash chain without its anchors in the lake's bucket."""
     number = statements.write_to_postgres(platform.stores.hot)
-    links = (chain.Link(*link) for link in audit.links(platform.stores.warm))
+    links = (chain.ChainLink(*link) for link in audit.links(platform.stores.warm))
     if broken := next(chain.breaks(links, ()), None):
         cause = f"the audit trail is broken: {broken.subject}: {broken.text}"
         raise errors.VerificationError("probe", "PostgreSQL", cause)
@@ -169,7 +169,7 @@ def _due_moves(platform: RestoredPlatform) -> str:
 
 def _fsck(platform: RestoredPlatform) -> str:
     checked = fsck(platform.stores, platform.copies[StoreName.POSTGRESQL].at, deep=True)
-    expected = (Code.DIVERGED, Code.UNKNOWN_DOCUMENTS)  # of stores that were restored to different points
+    expected = (FindingCode.DIVERGED, FindingCode.UNKNOWN_DOCUMENTS)  # of stores that were restored to different points
     if bad := [finding for finding in checked.findings if not finding.is_note and finding.code not in expected]:
         raise errors.FingerprintMismatch("check", bad[0].subject, f"{bad[0].text} ({plural(len(bad), 'finding')})")
     units, objects = plural(checked.units, "unit"), plural(checked.objects, "object")

@@ -34,7 +34,7 @@ HELD_BACK = "the platform holds back moves, expiry and the sweep until `tiering 
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class RecoveryStep:
     """The recovery of one store: its destination, what that contains now (empty if nothing), and its backup."""
 
     store: StoreName
@@ -55,7 +55,7 @@ class RecoveryPlan:
     """
 
     at: datetime
-    steps: tuple[Step, ...]
+    steps: tuple[RecoveryStep, ...]
     warnings: tuple[str, ...] = ()
     timeline: int | None = field(default=None, kw_only=True)
     is_latest: bool = field(default=False, kw_only=True)
@@ -143,7 +143,7 @@ def plan_recovery(
         )
         raise errors.BadArgument("recover to", to, cause + _timelines(windows), "Name a time, or use --timeline.")
     steps = tuple(
-        Step(
+        RecoveryStep(
             backups.store,
             backups.source,
             backups.redact(place),
@@ -159,7 +159,7 @@ def plan_recovery(
     return RecoveryPlan(at, steps, tuple(warnings), timeline=timeline, is_latest=to == LATEST)
 
 
-def _warn_of_inventory(sources: Sequence[StoreBackups], steps: Sequence[Step], at: datetime) -> tuple[str, ...]:
+def _warn_of_inventory(sources: Sequence[StoreBackups], steps: Sequence[RecoveryStep], at: datetime) -> tuple[str, ...]:
     """Warn if the ledger can name lake objects that the inventory, which is older, does not have."""
     stores = {step.store for step in steps}
     lake = next((backups for backups in sources if backups.store is StoreName.LAKE), None)
@@ -248,7 +248,9 @@ def open_recovery(
         yield RecoveryRun(chosen, plan, approved_by)
 
 
-def _finish(done: list[Recovered], ours: live.Live | None, actor: str, erase_again: live.EraseAgain) -> RecoveryOutcome:
+def _finish(
+    done: list[Recovered], ours: live.LiveDestinations | None, actor: str, erase_again: live.EraseAgain
+) -> RecoveryOutcome:
     """Reconcile the configured stores if all are restored and running; otherwise say what remains to be done."""
     touched = ours.stores if ours else frozenset()
     is_braked = not touched.isdisjoint(live.RECONCILED)

@@ -10,18 +10,18 @@ from datetime import datetime, timedelta
 from typing import cast
 
 from tiering import errors
-from tiering.backup.interface import Restored, StoreBackups
+from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.plan.heartbeat import common_beat, validate_chain
 from tiering.model.recovery import Beat, Incident, Pick, Probe, RecoveryPoint
 from tiering.model.text import plural
 from tiering.recovery import baseline
-from tiering.recovery.baseline import Baseline
+from tiering.recovery.baseline import PrimaryBaseline
 from tiering.recovery.plan.drill import key_of_query, rows_expected
 from tiering.recovery.plan.report import BAD_PROBE
 from tiering.recovery.plan.shapes import compare
 from tiering.recovery.probes import RestoredPlatform, open_restored, run_probe
-from tiering.recovery.run import Run
-from tiering.recovery.stores.queries import Answer, BadProbe
+from tiering.recovery.run import DrillRun
+from tiering.recovery.stores.queries import BadProbe, QueryAnswer
 
 LAG_BEATS = 2
 """How many heartbeats a restore may end before its target: one is being written, and one is being archived."""
@@ -41,14 +41,14 @@ class RestoredPoint:
         common: the newest heartbeat that all of them share, after `compare`.
     """
 
-    def __init__(self, run: Run, point: RecoveryPoint) -> None:
-        self.copies: dict[str, Restored] = {}
+    def __init__(self, run: DrillRun, point: RecoveryPoint) -> None:
+        self.copies: dict[str, RestoredStore] = {}
         self.chains: dict[str, list[Beat]] = {}
         self.common: Beat | None = None
         self._run, self._point, self._is_latest = run, point, point.pick is Pick.LATEST
         self._backups: dict[str, StoreBackups] = {}
         self._servers, self._lock = ExitStack(), threading.Lock()
-        self._baselines: tuple[Baseline | None, Baseline | None] | None = None
+        self._baselines: tuple[PrimaryBaseline | None, PrimaryBaseline | None] | None = None
         self._platform: RestoredPlatform | None = None
         self._began, self._defects_before = run.elapsed(), len(run.defects)
 
@@ -56,7 +56,7 @@ class RestoredPoint:
         """Stop the scratch servers, and remove their files."""
         self._servers.close()
 
-    def restore(self, backups: StoreBackups) -> Restored | None:
+    def restore(self, backups: StoreBackups) -> RestoredStore | None:
         """Restore one source; return None if that fails."""
         with self._run.phase("restore", backups.subject), ExitStack() as started:
             at = self._run.ends.get(backups.subject, self._point.at)
@@ -124,7 +124,7 @@ class RestoredPoint:
             else:
                 _probe(self._run, platform, probe)
 
-    def _read_baselines(self) -> tuple[Baseline | None, Baseline | None]:
+    def _read_baselines(self) -> tuple[PrimaryBaseline | None, PrimaryBaseline | None]:
         """Return the baselines before and after this point, which are read once."""
         run, at = self._run, self._point.at
         with self._lock:
@@ -138,7 +138,7 @@ class RestoredPoint:
                         run.notes.append(f"there is no baseline from before {moment}, so schemas were not compared")
             return self._baselines
 
-    def _note_reach(self, copy: Restored, at: datetime) -> None:
+    def _note_reach(self, copy: RestoredStore, at: datetime) -> None:
         """Record up to when a store has its data, for the RPO: that of the latest point, and of its oldest source."""
         if self._is_latest:
             with self._run.lock:
@@ -154,7 +154,9 @@ class RestoredPoint:
         return self._platform
 
 
-def _verify_target(run: Run, copies: Mapping[str, Restored], chains: Mapping[str, list[Beat]], at: datetime) -> None:
+def _verify_target(
+    run: DrillRun, copies: Mapping[str, RestoredStore], chains: Mapping[str, list[Beat]], at: datetime
+) -> None:
     """Check that each store was restored exactly to the target: nothing after it, and nothing missing before it.
 
     The expected heartbeats are those of the store that reaches furthest.
@@ -174,7 +176,7 @@ def _verify_target(run: Run, copies: Mapping[str, Restored], chains: Mapping[str
             run.add_defect("undershoot", source, text)
 
 
-def _probe(run: Run, platform: RestoredPlatform, probe: Probe) -> None:
+def _probe(run: DrillRun, platform: RestoredPlatform, probe: Probe) -> None:
     subject, text, seconds = f"{probe.component}: {probe.name}", "", 0.0
     is_timed = run.incident is Incident.PERFORMANCE_DEGRADATION
     with run.phase("ask", subject):
@@ -200,7 +202,7 @@ def _probe(run: Run, platform: RestoredPlatform, probe: Probe) -> None:
     run.answered[probe.component] = (run.elapsed(), [*answers, f"{probe.name}: {text} ({seconds:.2f} s)"])
 
 
-def _accept(run: Run, probe: Probe, answer: Answer, at: datetime) -> str:
+def _accept(run: DrillRun, probe: Probe, answer: QueryAnswer, at: datetime) -> str:
     """Describe a probe's answer on stores that were restored to `at`.
 
     Raises:

@@ -23,7 +23,7 @@ _stage_defects: ContextVar[list[Defect] | None] = ContextVar("defects of the run
 
 
 @dataclass(frozen=True)
-class Kit:
+class DrillKit:
     """The inputs of a drill.
 
     Attributes:
@@ -43,7 +43,7 @@ class Kit:
 
 
 @dataclass(kw_only=True)
-class Findings:
+class DrillFindings:
     """The phases, defects and notes of a drill. Thread-safe."""
 
     began: float = field(default_factory=time.monotonic)
@@ -95,7 +95,7 @@ class Findings:
 
 
 @dataclass
-class Run(Findings):
+class DrillRun(DrillFindings):
     """The state of one recovery drill.
 
     Attributes:
@@ -107,7 +107,7 @@ class Run(Findings):
         ends: the end of each source's recovery window, if that is the only time that it is restored to.
     """
 
-    kit: Kit
+    kit: DrillKit
     objective: Objective
     incident: Incident
     scope: Scope

@@ -13,7 +13,7 @@ from tiering import errors
 from tiering.backup.lake.repair import ObjectRepair
 from tiering.lifecycle import marks
 from tiering.lifecycle.damage import check_object, compare_listing, record_check
-from tiering.lifecycle.plan.fsck import Finding
+from tiering.lifecycle.plan.fsck import FsckFinding
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.scrub import ARCHIVE_CLASSES, count_within_budget
 from tiering.lifecycle.plan.storage_class import known_class
@@ -80,7 +80,7 @@ def _live_objects(stores: Stores, dataset: str | None) -> list[LiveObject]:
 
 def _check(
     stores: Stores, objects: Sequence[LiveObject], progress: Progress, *, dry_run: bool
-) -> dict[LiveObject, Finding]:
+) -> dict[LiveObject, FsckFinding]:
     """Read the objects, and return the findings for those that no move or erasure has replaced meanwhile."""
     findings = {}
     with ThreadPoolExecutor(PARALLEL_READS, "scrub") as readers:
@@ -99,7 +99,7 @@ def _check(
 
 
 def _repair(
-    stores: Stores, actor: str, findings: dict[LiveObject, Finding], *, dry_run: bool
+    stores: Stores, actor: str, findings: dict[LiveObject, FsckFinding], *, dry_run: bool
 ) -> tuple[DamagedObject, ...]:
     repair = ObjectRepair(stores, actor, dry_run)
     repair.run(list(findings))

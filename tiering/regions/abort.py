@@ -19,17 +19,17 @@ from tiering import errors
 from tiering.model.regions import AbortPlan
 from tiering.regions.candidate import AGAIN_SECONDS, retried
 from tiering.regions.failover import Failover
-from tiering.regions.journal import Journal
+from tiering.regions.journal import FailoverJournal
 from tiering.regions.lease import Tenure
-from tiering.regions.plan.abort import Entry, Event, is_aborted, plan_abort
+from tiering.regions.plan.abort import JournalEntry, PromotionEvent, is_aborted, plan_abort
 from tiering.regions.plan.status import DATABASES
-from tiering.regions.stores.fence import Fence
+from tiering.regions.stores.fence import WriteFence
 
 _OPERATION = "abort the failover to"
 
 
 @dataclass(frozen=True, slots=True)
-class Abort:
+class FailoverAbort:
     """The abort of the latest failover to a region."""
 
     failover: Failover
@@ -43,7 +43,7 @@ class Abort:
         journal = self._find()
         return self._plan(journal, journal.entries())
 
-    def run(self, plan: AbortPlan, fences: Sequence[Fence], approved_by: str, confirm: str, now: datetime) -> None:
+    def run(self, plan: AbortPlan, fences: Sequence[WriteFence], approved_by: str, confirm: str, now: datetime) -> None:
         """Abort the failover, and lift the old region's `fences`.
 
         Raises:
@@ -51,12 +51,12 @@ class Abort:
             LeaseHeld: another failover has started.
             TransientError: a store is unreachable; run it again.
         """
-        lease, journal = self.failover.lease, Journal(self.failover.lease.witness, plan.epoch)
+        lease, journal = self.failover.lease, FailoverJournal(self.failover.lease.witness, plan.epoch)
         lease.require_exclusive()
         while True:
             plan = self._plan(journal, entries := journal.entries())
             _require_approved(plan, approved_by, confirm)
-            if is_aborted(entries) or journal.append_after(entries, Entry(Event.ABORTED, approved_by)):
+            if is_aborted(entries) or journal.append_after(entries, JournalEntry(PromotionEvent.ABORTED, approved_by)):
                 break
         if plan.pending:
             self._await_fencing(plan)
@@ -67,11 +67,11 @@ class Abort:
         text = f"Approved by {approved_by}. {plan.old} is the primary, epoch {tenure.epoch}."
         self.failover.announce(f"The failover to {plan.to} was aborted", text)
 
-    def _find(self) -> Journal:
+    def _find(self) -> FailoverJournal:
         """Find the failover: it is about to take the lease, holds it, or has been aborted and given it back."""
         lease, to = self.failover.lease, self.failover.to
         epoch, holder = (tenure.epoch, tenure.region) if (tenure := lease.current()) else (0, "")
-        coming, current, past = (Journal(lease.witness, epoch + step) for step in (1, 0, -1))
+        coming, current, past = (FailoverJournal(lease.witness, epoch + step) for step in (1, 0, -1))
         if coming.read("approved").get("to") == to:
             return coming
         if current.read("approved").get("to") == to == holder:
@@ -80,15 +80,15 @@ class Abort:
             return past
         raise errors.HeldError(_OPERATION, to, "none is in progress", "`tiering regions` shows the primary.")
 
-    def _plan(self, journal: Journal, entries: list[Entry]) -> AbortPlan:
+    def _plan(self, journal: FailoverJournal, entries: list[JournalEntry]) -> AbortPlan:
         approval, to = journal.read("approved"), self.failover.to
         picture = self.failover.status(self.failover.policy.names)
         for region in {to, approval["old"]} - {region.name for region in picture.regions}:
             raise errors.SettingsError(_OPERATION, to, f"{region} is not configured", f"Create .env.{region}.")
         if not approval.get("has_entries"):  # an earlier release promotes without writing an entry first
-            event = Event.PROMOTED if journal.read("open") else Event.REQUESTED
+            event = PromotionEvent.PROMOTED if journal.read("open") else PromotionEvent.REQUESTED
             stores = [copy.store for copy in picture.of(to).copies if copy.store.startswith(DATABASES)]
-            entries = [*entries, *(Entry(event, "", store) for store in stores)]
+            entries = [*entries, *(JournalEntry(event, "", store) for store in stores)]
         return plan_abort(entries, picture, to, approval["old"], journal.epoch)
 
     def _await_fencing(self, plan: AbortPlan) -> None:
@@ -100,7 +100,7 @@ class Abort:
         while (tenure := lease.current(plan.old)) and tenure.epoch == plan.epoch and not tenure.is_over:
             time.sleep(AGAIN_SECONDS)
 
-    def _lift(self, fence: Fence, tenure: Tenure) -> None:
+    def _lift(self, fence: WriteFence, tenure: Tenure) -> None:
         def confirm() -> None:
             self.failover.lease.renew(tenure)
 

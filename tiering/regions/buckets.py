@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from tiering.errors import NotFound, SettingsError, TieringError
-from tiering.regions.config import Regions, open_bucket
+from tiering.regions.config import RegionConfiguration, open_bucket
 from tiering.settings import RegionSettings
 from tiering.stores.objects.backups import backup_objects, is_same_location
 from tiering.stores.objects.directory import BackupDirectory
@@ -22,7 +22,7 @@ _SETTINGS = {"lake": "lake_bucket", "files": "files_bucket", "backups": "backup_
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class BucketPair:
     """A bucket and its mirror.
 
     Attributes:
@@ -46,7 +46,7 @@ class Pair:
 
 
 @dataclass
-class Pairs:
+class BucketPairs:
     """The buckets that can be mirrored to a region.
 
     Attributes:
@@ -54,14 +54,14 @@ class Pairs:
         warnings: about buckets whose owner is unknown.
     """
 
-    usable: list[Pair] = field(default_factory=list)
+    usable: list[BucketPair] = field(default_factory=list)
     problems: dict[str, TieringError] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
 
 
-def find_pairs(regions: Regions, source: str, target: str) -> Pairs:
+def find_pairs(regions: RegionConfiguration, source: str, target: str) -> BucketPairs:
     """Check each bucket of the target region. A witness without a database needs only those that its file names."""
-    found, there = Pairs(), regions.places[target]
+    found, there = BucketPairs(), regions.places[target]
     is_witness = target == regions.policy.witness and not there.hot_pg_url
     try:
         for pair in _pairs(regions.places[source], there, target):
@@ -79,15 +79,15 @@ def find_pairs(regions: Regions, source: str, target: str) -> Pairs:
     return found
 
 
-def _pairs(here: RegionSettings, there: RegionSettings, region: str) -> Iterator[Pair]:
+def _pairs(here: RegionSettings, there: RegionSettings, region: str) -> Iterator[BucketPair]:
     """Pair the buckets of two regions. A backup directory is never a target: it is mounted only in its own region."""
     if there.s3_url:
-        yield Pair("lake", region, open_bucket(here, here.lake_bucket), open_bucket(there, there.lake_bucket))
-        yield Pair("files", region, open_bucket(here, here.files_bucket), open_bucket(there, there.files_bucket))
+        yield BucketPair("lake", region, open_bucket(here, here.lake_bucket), open_bucket(there, there.lake_bucket))
+        yield BucketPair("files", region, open_bucket(here, here.files_bucket), open_bucket(there, there.files_bucket))
     if there.s3_url or there.backup_s3_url:
         source, target = backup_objects(here), backup_objects(there)
         if isinstance(target, S3Objects) and not is_same_location(source, target):
-            yield Pair("backups", region, source, target, ("lease/",))
+            yield BucketPair("backups", region, source, target, ("lease/",))
 
 
 def why_unmirrored(name: str, here: RegionSettings, there: RegionSettings) -> str:

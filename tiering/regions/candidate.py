@@ -23,7 +23,7 @@ from tiering.regions.servers import (
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.regions.stores.redis import RegionRedis
 from tiering.settings import RegionSettings, Settings
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.operators.aws import POLL_SECONDS
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.standby import is_standby, promote, role_of
@@ -75,7 +75,7 @@ def open_candidate(
             members = until_end.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
             steps[name] = members.take_over
             is_promoted[name] = partial(lambda there: there.most_advanced().is_primary, members)
-            ledgers.append(MongoBeats(name, until_end.enter_context(closing(Documents(url, name)))))
+            ledgers.append(MongoBeats(name, until_end.enter_context(closing(MongoDatabase(url, name)))))
         if region.s3_url is not None:
             ledgers.append(ObjectBeats("application_data/main", open_bucket(region, region.files_bucket)))
         manual = {name: is_promoted[name] for name in manual_stores(region)}

@@ -24,7 +24,7 @@ SERVICE_TIMEOUT_SECONDS = 3
 
 
 @dataclass(frozen=True)
-class Regions:
+class RegionConfiguration:
     """The configuration of a service that runs in one of several regions.
 
     Attributes:
@@ -43,7 +43,7 @@ class Regions:
         return open_lease(self.policy, self.places, TTL, SERVICE_TIMEOUT_SECONDS)
 
 
-def read_regions(settings: Settings) -> Regions | None:
+def read_regions(settings: Settings) -> RegionConfiguration | None:
     """Read the configuration of all regions; None if the policy has no `regions:`.
 
     Raises:
@@ -58,7 +58,7 @@ def read_regions(settings: Settings) -> Regions | None:
     if own not in policy.names:
         hint = f"Set TIERING_REGION to one of {', '.join(policy.names)}."
         raise PolicyError("read policies", f"{file}: regions", f"{own} is not listed", hint)
-    return Regions(settings, policy, parse_policies(text, file), own, load_places(settings, policy))
+    return RegionConfiguration(settings, policy, parse_policies(text, file), own, load_places(settings, policy))
 
 
 def read_region_policy(file: Path) -> RegionPolicy:

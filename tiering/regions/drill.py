@@ -27,18 +27,18 @@ from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.model.recovery import Component, DrillReport, Measured, Phase, Recovery, RegionIncident, StageOutcome
 from tiering.model.regions import Copy, Picture, RegionPolicy, Role
 from tiering.model.text import plural
-from tiering.recovery.run import Findings
+from tiering.recovery.run import DrillFindings
 from tiering.regions.buckets import why_unmirrored
 from tiering.regions.candidate import Candidate
 from tiering.regions.config import find_regions, load_places
 from tiering.regions.failover import Failover, open_failover
 from tiering.regions.lease import TTL, RegionLease
-from tiering.regions.mirror import Mirror, mirrors_of
+from tiering.regions.mirror import BucketMirror, mirrors_of
 from tiering.regions.preflight import find_obstacles
 from tiering.regions.servers import postgres_servers
 from tiering.regions.status import collect_status, open_probes, poll_regions
 from tiering.settings import RegionSettings, Settings
-from tiering.stores.epochs import Records
+from tiering.stores.epochs import RecordStore
 from tiering.stores.objects.backups import is_same_location
 from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres.connection import Postgres
@@ -63,7 +63,7 @@ COMPONENTS = {
 
 
 @dataclass(frozen=True, slots=True)
-class _Drill:
+class _RegionDrill:
     """The context of one drill.
 
     Attributes:
@@ -81,10 +81,10 @@ class _Drill:
 
 
 @dataclass(frozen=True, slots=True)
-class _Prefixed:
-    """`Records` under a prefix, which keeps them apart from the real ones."""
+class _PrefixedRecords:
+    """`RecordStore` under a prefix, which keeps them apart from the real ones."""
 
-    records: Records
+    records: RecordStore
     prefix: str
 
     def put(self, name: str, data: bytes) -> object:
@@ -104,12 +104,12 @@ class _Prefixed:
 class FailoverDrill:
     """The stages of one failover drill, in the order of their definition. Defects go into the report."""
 
-    def __init__(self, settings: Settings, drill: _Drill, began_at: datetime) -> None:
+    def __init__(self, settings: Settings, drill: _RegionDrill, began_at: datetime) -> None:
         self._settings, self._drill, self._began_at = settings, drill, began_at
         self._places = load_places(settings, drill.policy)
-        self._run = Findings()
+        self._run = DrillFindings()
         self._lags: dict[str, timedelta | None] = {}
-        self._mirrors: dict[str, Mirror] = {}
+        self._mirrors: dict[str, BucketMirror] = {}
         self._took: timedelta | None = None
 
     def check_replicas(self) -> StageOutcome:
@@ -185,7 +185,7 @@ def open_drill(settings: Settings, now: datetime, ttl: timedelta = TTL) -> Itera
         return
     lease = open_failover(settings, policy, to, _discard_message, ttl).lease
     with open_probes(settings, policy) as probes:
-        drill = _Drill(policy, old, to, lambda: poll_regions(policy, probes, datetime.now(UTC)), lease)
+        drill = _RegionDrill(policy, old, to, lambda: poll_regions(policy, probes, datetime.now(UTC)), lease)
         yield FailoverDrill(settings, drill, now)
 
 
@@ -204,7 +204,7 @@ def drill_regions(settings: Settings, now: datetime, ttl: timedelta = TTL) -> Dr
         return drill.report()
 
 
-def _check_replicas(run: Findings, drill: _Drill) -> dict[str, timedelta | None]:
+def _check_replicas(run: DrillFindings, drill: _RegionDrill) -> dict[str, timedelta | None]:
     """Wait until every replica receives a new write of the primary; return the lag of each at that time.
 
     Only heartbeats are compared, by the primary's clock. A stalled replica is detected when its lag exceeds the limit.
@@ -251,7 +251,7 @@ def _problem(copy: Copy, due: datetime | None) -> tuple[str, str, str] | None:
     return None if due else ("copy_unfit", subject, "the primary store has no heartbeat: run `tiering heartbeat`")
 
 
-def _check_guard(run: Findings, drill: _Drill) -> None:
+def _check_guard(run: DrillFindings, drill: _RegionDrill) -> None:
     """Check that the witness enforces conditional writes, and that a guard would fence the primary."""
     drill.lease.require_exclusive()
     tenure = drill.lease.current()
@@ -262,7 +262,7 @@ def _check_guard(run: Findings, drill: _Drill) -> None:
         run.add_defect("guard_silent", drill.old, f"{text}{' and is revoked' if tenure.is_revoked else ''}")
 
 
-def _compare(run: Findings, drill: _Drill, mirror: Mirror) -> None:
+def _compare(run: DrillFindings, drill: _RegionDrill, mirror: BucketMirror) -> None:
     """Check that a mirror has every object of its source."""
     pair = mirror.pair
     if is_same_location(pair.source, pair.target):
@@ -282,11 +282,13 @@ def _compare(run: Findings, drill: _Drill, mirror: Mirror) -> None:
         run.notes.append(f"{pair.name}: {plural(count - SHOWN, 'more object')} missing or different")
 
 
-def _fail_over(run: Findings, drill: _Drill, clones: AbstractContextManager[Candidate], now: datetime) -> timedelta:
+def _fail_over(
+    run: DrillFindings, drill: _RegionDrill, clones: AbstractContextManager[Candidate], now: datetime
+) -> timedelta:
     """Fail over to the clones; return the duration, including the wait for the old lease to expire."""
     prefix = f"{PREFIX}{now:%Y%m%dT%H%M%S%fZ}/"
-    witness = _Prefixed(drill.lease.witness, prefix)
-    buckets = {name: _Prefixed(records, prefix) for name, records in drill.lease.buckets.items()}
+    witness = _PrefixedRecords(drill.lease.witness, prefix)
+    buckets = {name: _PrefixedRecords(records, prefix) for name, records in drill.lease.buckets.items()}
     lease = RegionLease(witness, buckets, drill.lease.ttl)
     failover = Failover(
         drill.policy, drill.to, lambda _: _without(drill.status(), drill.old), lease, _discard_message, _discard_message
@@ -321,7 +323,11 @@ def _without(picture: Picture, region: str) -> Picture:
 
 
 def _report(
-    run: Findings, drill: _Drill, began_at: datetime, lags: dict[str, timedelta | None], took: timedelta | None
+    run: DrillFindings,
+    drill: _RegionDrill,
+    began_at: datetime,
+    lags: dict[str, timedelta | None],
+    took: timedelta | None,
 ) -> DrillReport:
     measured = [
         Measured(

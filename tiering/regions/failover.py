@@ -22,21 +22,21 @@ from functools import partial
 from typing import Any
 
 from tiering import errors
-from tiering.backup.lease import Lease, take
+from tiering.backup.lease import BackupLease, take
 from tiering.backup.plan.heartbeat import first_beat
 from tiering.model.recovery import Beat
 from tiering.model.regions import Picture, RegionPolicy, Step, Switch, SwitchPlan
 from tiering.recovery.notify import Notice, send
 from tiering.regions.candidate import AGAIN_SECONDS, Candidate, open_candidate, write_and_read
 from tiering.regions.config import load_places, open_lease
-from tiering.regions.journal import Journal
+from tiering.regions.journal import FailoverJournal
 from tiering.regions.lease import TTL, RegionLease, Tenure
-from tiering.regions.plan.abort import Entry, Event
+from tiering.regions.plan.abort import JournalEntry, PromotionEvent
 from tiering.regions.plan.failover import plan_failover, still_writing
 from tiering.regions.preflight import complete_plan
 from tiering.regions.reconcile import reconcile_region
 from tiering.regions.status import collect_status
-from tiering.regions.switchover import Incumbent, open_incumbent
+from tiering.regions.switchover import IncumbentRegion, open_incumbent
 from tiering.settings import Settings
 from tiering.stores import activity
 from tiering.stores.operators.port import NotPromoted
@@ -86,7 +86,7 @@ class Failover:
 
     def begun_by(self, tenure: Tenure) -> str:
         """Return who approved an unfinished failover that has already fenced the old region; empty if there is none."""
-        if not self.is_taken(tenure) or Journal(self.lease.witness, tenure.epoch).read("told"):
+        if not self.is_taken(tenure) or FailoverJournal(self.lease.witness, tenure.epoch).read("told"):
             return ""
         return str(self.approval(tenure).get("by", ""))
 
@@ -96,7 +96,7 @@ class Failover:
         candidate: Candidate,
         approved_by: str,
         now: datetime,
-        incumbent: Incumbent | None = None,
+        incumbent: IncumbentRegion | None = None,
     ) -> Switch:
         """Run an approved plan, or resume an interrupted run.
 
@@ -111,7 +111,7 @@ class Failover:
 
     def approval(self, tenure: Tenure) -> dict[str, Any]:
         """Return the approval of the failover that began a tenure of the new region; empty if none did."""
-        approval = Journal(self.lease.witness, tenure.epoch).read("approved")
+        approval = FailoverJournal(self.lease.witness, tenure.epoch).read("approved")
         return approval if approval.get("to") == self.to else {}
 
     def is_taken(self, tenure: Tenure | None) -> bool:
@@ -134,13 +134,13 @@ class FailoverRun:
         candidate: Candidate,
         approved_by: str,
         now: datetime,
-        incumbent: Incumbent | None = None,
+        incumbent: IncumbentRegion | None = None,
     ) -> None:
         if plan.refusals:
             raise errors.HeldError("fail over to", failover.to, "; ".join(plan.refusals), "See `tiering regions`.")
         self._failover, self._plan, self._candidate, self._incumbent = failover, plan, candidate, incumbent
         self._to, self._lease, self._approved_by, self._now = failover.to, failover.lease, approved_by, now
-        self._journal = Journal(failover.lease.witness, 0)  # `approve` finds the epoch
+        self._journal = FailoverJournal(failover.lease.witness, 0)  # `approve` finds the epoch
         self._drained: Mapping[str, Any] = {}
         self._warnings: list[str] = []
         self._step_began = time.monotonic()
@@ -183,7 +183,9 @@ class FailoverRun:
         tenure = self._lease.current()
         if tenure and not (failover.approval(tenure) if failover.is_taken(tenure) else tenure.region == old):
             raise errors.HeldError("fail over to", self._to, "the lease has changed since the plan", "Run this again.")
-        self._journal = Journal(self._lease.witness, (tenure.epoch if tenure else 0) + (not failover.is_taken(tenure)))
+        self._journal = FailoverJournal(
+            self._lease.witness, (tenure.epoch if tenure else 0) + (not failover.is_taken(tenure))
+        )
         approval = {"by": self._approved_by, "to": self._to, "old": old, "at": self._now.isoformat()}
         if (known := self._journal.note("approved", lambda: approval | {"has_entries": True}))["to"] != self._to:
             hint = f"Resume that failover with `tiering failover --to {known['to']}`, or add --abort."
@@ -249,7 +251,7 @@ class FailoverRun:
         seconds = tuple(failover.seconds.items())
         return Switch(self._to, old, journal.epoch, by, reached, seconds, warnings=tuple(self._warnings))
 
-    def _stop_writes(self, incumbent: Incumbent, tenure: Tenure | None) -> None:
+    def _stop_writes(self, incumbent: IncumbentRegion, tenure: Tenure | None) -> None:
         """Fence an old primary that is up."""
         for store, is_done in incumbent.manual.items():
             task = f"Set default_transaction_read_only = on in the server parameters of {store} in {self._plan.old}"
@@ -284,14 +286,14 @@ class FailoverRun:
         """Promote the first database, and record the request and its result for `abort.py`."""
         run, is_manual = secrets.token_hex(8), store in self._candidate.manual
         self._tenure()
-        self._journal.append(Entry(Event.ASKED if is_manual else Event.REQUESTED, run, store))
+        self._journal.append(JournalEntry(PromotionEvent.ASKED if is_manual else PromotionEvent.REQUESTED, run, store))
         try:
             self._promote(store)
         except NotPromoted:
             if not is_manual:
-                self._journal.append(Entry(Event.REFUSED, run, store))
+                self._journal.append(JournalEntry(PromotionEvent.REFUSED, run, store))
             raise
-        self._journal.append(Entry(Event.PROMOTED, run, store))
+        self._journal.append(JournalEntry(PromotionEvent.PROMOTED, run, store))
 
     def _promote(self, store: str) -> None:
         if is_done := self._candidate.manual.get(store):
@@ -417,7 +419,7 @@ def open_switch(
         yield FailoverRun(failover, plan, candidate, approved_by, datetime.now(UTC), incumbent)
 
 
-def exclude_other_runs(failover: Failover, owner: str) -> AbstractContextManager[Lease]:
+def exclude_other_runs(failover: Failover, owner: str) -> AbstractContextManager[BackupLease]:
     """Hold a lease in the witness bucket that only one flow run can have. It ends when its holder dies.
 
     The command and the guard do not take it: they must be able to resume a failover whose process hangs.

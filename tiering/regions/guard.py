@@ -4,8 +4,8 @@
     lost        another region holds the lease, or ours was revoked: fence at once, and confirm that in the witness
     unknown     the witness and at least one other region are unreachable: fence when `fence_after` has passed
 
-If the guard is killed or hangs, a second process (`Watchdog`) fences the region at the same deadline. Deadlines use the
-local uptime, read before each renewal; clocks of different machines are never compared.
+If the guard is killed or hangs, a second process (`FencingWatchdog`) fences the region at the same deadline.
+Deadlines use the local uptime, read before each renewal; clocks of different machines are never compared.
 
 With `decide: automatic`, the guard of the next region also starts the failover (`take_over_if_due`).
 """
@@ -30,12 +30,12 @@ from typing_extensions import override
 from tiering.backup.stores.postgres.wal import places_of
 from tiering.errors import LeaseHeld, PolicyError, SettingsError, TieringError
 from tiering.model.regions import Decide
-from tiering.regions.config import Regions, read_regions
+from tiering.regions.config import RegionConfiguration, read_regions
 from tiering.regions.failover import Failover, open_failover, switch
 from tiering.regions.lease import RegionLease, Tenure
 from tiering.regions.plan.failover import automatic_refusals, choose_successor
 from tiering.regions.servers import fences_of
-from tiering.regions.stores.fence import Fence
+from tiering.regions.stores.fence import WriteFence
 from tiering.service import Reporter, Service
 from tiering.settings import RegionSettings, Settings, load_region_settings, load_settings
 
@@ -59,7 +59,7 @@ class GuardConfig:
     region: str
     is_first: bool
     lease: RegionLease
-    fences: Sequence[Fence]
+    fences: Sequence[WriteFence]
     report: Callable[[str], None]
     renew_every: timedelta = RENEW_EVERY
     fence_after: timedelta = FENCE_AFTER
@@ -68,7 +68,7 @@ class GuardConfig:
         """Fence all stores, in parallel because one may hang; return whether all succeeded."""
         problems: list[str] = []
 
-        def block(fence: Fence) -> None:
+        def block(fence: WriteFence) -> None:
             try:
                 fence.block_writes()
             except TieringError as exc:
@@ -91,12 +91,12 @@ def seconds_up() -> float:
     return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)  # on macOS this one counts sleep; time.monotonic() does not
 
 
-class Guard:
+class LeaseGuard:
     """Renews the lease, and fences its own region when it cannot.
 
     Args:
         config: what it protects.
-        set_deadline: receives the uptime until which the region may write; see `Watchdog.set_deadline`.
+        set_deadline: receives the uptime until which the region may write; see `FencingWatchdog.set_deadline`.
     """
 
     def __init__(self, config: GuardConfig, set_deadline: Callable[[float], None]) -> None:
@@ -192,7 +192,7 @@ class Guard:
         self.state = state
 
 
-class Watchdog:
+class FencingWatchdog:
     """A child process that fences the region when its guard misses the deadline or exits.
 
     Create it before any threads and connections, because it forks.
@@ -269,8 +269,8 @@ class RegionGuard(Service):
         fences = fences_of(regions.places | {regions.own: _own_settings(regions)}, regions.own)
         self._regions = regions
         self._config = GuardConfig(regions.own, regions.own == regions.policy.primary, lease, fences, report)
-        self._watchdog = Watchdog(self._config)
-        self._guard = Guard(self._config, self._watchdog.set_deadline)
+        self._watchdog = FencingWatchdog(self._config)
+        self._guard = LeaseGuard(self._config, self._watchdog.set_deadline)
 
     def run(self, stop: threading.Event) -> None:
         """Run until stopped. Afterwards the watchdog fences the region, unless another guard starts in time."""
@@ -299,7 +299,7 @@ class RegionGuard(Service):
         return {"region": self._config.region, "state": self._guard.state}
 
 
-def _own_settings(regions: Regions) -> RegionSettings:
+def _own_settings(regions: RegionConfiguration) -> RegionSettings:
     """Return the servers of this region only: a multi-host URL would fence whichever server is primary.
 
     Raises:

@@ -9,18 +9,18 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from tiering import errors
-from tiering.regions.plan.abort import Entry, Event, is_aborted
-from tiering.stores.epochs import Records
+from tiering.regions.plan.abort import JournalEntry, PromotionEvent, is_aborted
+from tiering.stores.epochs import RecordStore
 from tiering.stores.limits import parse_json
 
 PREFIX = "failover/"
 
 
 @dataclass(frozen=True, slots=True)
-class Journal:
+class FailoverJournal:
     """A record for each completed step, and numbered entries that order a promotion and an abort."""
 
-    witness: Records
+    witness: RecordStore
     epoch: int
 
     def note(self, name: str, content: Callable[[], dict[str, Any]]) -> dict[str, Any]:
@@ -39,23 +39,23 @@ class Journal:
             return {}
         return found if isinstance(found, dict) else {}
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[JournalEntry]:
         """Read the entries in order."""
-        entries: list[Entry] = []
+        entries: list[JournalEntry] = []
         while found := self.read(f"entry-{len(entries)}"):
-            entries.append(Entry(Event(found["event"]), found["run"], found["store"]))
+            entries.append(JournalEntry(PromotionEvent(found["event"]), found["run"], found["store"]))
         return entries
 
-    def append_after(self, seen: Sequence[Entry], entry: Entry) -> bool:
+    def append_after(self, seen: Sequence[JournalEntry], entry: JournalEntry) -> bool:
         """Append an entry, unless another was appended after `seen`; return whether it was."""
         return self.note(f"entry-{len(seen)}", lambda: asdict(entry)) == asdict(entry)
 
-    def append(self, entry: Entry) -> None:
+    def append(self, entry: JournalEntry) -> None:
         """Append an entry; raise HeldError if the failover was aborted."""
         while not self.append_after(self.require_active(), entry):
             continue
 
-    def require_active(self) -> list[Entry]:
+    def require_active(self) -> list[JournalEntry]:
         """Return the entries; raise HeldError if the failover was aborted."""
         if is_aborted(entries := self.entries()):
             to = self.read("approved")["to"]

@@ -30,7 +30,7 @@ from tiering.errors import (
     Unsupported,
     VerificationError,
 )
-from tiering.stores.epochs import BEAT, CLOSED, HELD, Epochs, Records
+from tiering.stores.epochs import BEAT, CLOSED, HELD, EpochLog, RecordStore
 
 TTL = timedelta(seconds=45)
 SUBJECT = "region"
@@ -70,8 +70,8 @@ class RegionLease:
         ttl: how long a revoked epoch stays valid after its last renewal; guards fence earlier.
     """
 
-    witness: Records
-    buckets: Mapping[str, Records]
+    witness: RecordStore
+    buckets: Mapping[str, RecordStore]
     ttl: timedelta = TTL
 
     def current(self, region: str = "") -> Tenure | None:
@@ -227,7 +227,7 @@ class RegionLease:
         if not others:
             raise error
 
-        def renew(records: Records) -> TieringError | None:
+        def renew(records: RecordStore) -> TieringError | None:
             try:
                 _renew(_epochs(records), tenure.epoch)
             except TieringError as exc:
@@ -243,14 +243,14 @@ class RegionLease:
                 cause = f"the witness is unreachable ({error.cause}), and so is {name} ({failure.cause})"
                 raise StoreUnavailable("renew", SUBJECT, cause, "Check the network between the regions.") from failure
 
-    def _bucket(self, region: str) -> Epochs:
+    def _bucket(self, region: str) -> EpochLog:
         if region not in self.buckets:
             hint = f"These have a database and an object store: {', '.join(self.buckets)}."
             raise BadArgument("find", region, "no such region", hint)
         return _epochs(self.buckets[region])
 
 
-def _renew(epochs: Epochs, epoch: int) -> bool:
+def _renew(epochs: EpochLog, epoch: int) -> bool:
     """Write a renewal, then check that the epoch is still open. Return False if this bucket has no record of it."""
     epochs.beat(epoch, name := secrets.token_hex(8))
     newest, objects = epochs.newest()
@@ -262,5 +262,5 @@ def _renew(epochs: Epochs, epoch: int) -> bool:
     return HELD in objects
 
 
-def _epochs(records: Records) -> Epochs:
-    return Epochs(records, SUBJECT, _HINT)
+def _epochs(records: RecordStore) -> EpochLog:
+    return EpochLog(records, SUBJECT, _HINT)

@@ -38,15 +38,15 @@ from tiering.lifecycle.compliance import BucketRecords
 from tiering.lifecycle.plan import compliance
 from tiering.lifecycle.stores import mark_holders
 from tiering.policy.spans import subtract
-from tiering.regions.buckets import OWN, Pair, find_pairs
-from tiering.regions.config import Regions, read_regions
+from tiering.regions.buckets import OWN, BucketPair, find_pairs
+from tiering.regions.config import RegionConfiguration, read_regions
 from tiering.regions.plan import pace
 from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import Settings
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.objects.client import is_aws
 from tiering.stores.objects.directory import BackupDirectory
-from tiering.stores.objects.inventory import LANES, Both, Difference, compare, has, has_same_hash
+from tiering.stores.objects.inventory import LANES, Both, MirrorDifference, compare, has, has_same_hash
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
 from tiering.stores.ports import ObjectStat
@@ -69,7 +69,7 @@ _PROBLEMS_MAX = 20
 
 
 @dataclass
-class _Tail:
+class _FolderTail:
     """The end of a growing folder: its last keys in order, when it last grew, and when it is polled next."""
 
     keys: list[str] = field(default_factory=list)
@@ -82,7 +82,7 @@ class _Tail:
 
 
 @dataclass
-class Counters:
+class MirrorCounters:
     """What a mirror has done since it started; `archived` objects cannot be copied now. Thread-safe."""
 
     copied: int = 0
@@ -110,7 +110,7 @@ class Counters:
             self.problems = [*self.problems, problem][-_PROBLEMS_MAX:]
 
 
-class Mirror:
+class BucketMirror:
     """Mirrors one bucket.
 
     Args:
@@ -123,20 +123,20 @@ class Mirror:
 
     def __init__(
         self,
-        pair: Pair,
+        pair: BucketPair,
         undo_window: timedelta,
         scratch_dir: Path | None,
         may_run: Callable[[float, float], bool] = lambda *_: True,
         interval_seconds: float = pace.FREE_INTERVAL,
     ) -> None:
-        self.pair, self.done = pair, Counters()
+        self.pair, self.done = pair, MirrorCounters()
         self._undo_window, self._scratch_dir, self._may_run = undo_window, scratch_dir, may_run
         self._records = PlainRecords(pair.target)
         self._noted: set[int] | None = None
         self._interval = interval_seconds
         self._note_at = self._compare_at = self._retry_at = self._stepped_at = 0.0
         self._is_hurried = False
-        self._tails: dict[str, _Tail] = {}
+        self._tails: dict[str, _FolderTail] = {}
         self._archived: set[str] = set()
         self._skipped: set[int] = set()  # hashes of the listing entries that get no further request until tomorrow
         # Both buckets: after a failover, only the target may know of an erasure.
@@ -204,7 +204,7 @@ class Mirror:
                 count += not here.key.startswith(_BOOKKEEPING)
                 missing |= set() if there else {here.key} & archived
                 if folder := _growing_folder(self.pair.name, here.key):
-                    self._tails.setdefault(folder, _Tail()).add(here.key, min(now, here.modified_at.timestamp()))
+                    self._tails.setdefault(folder, _FolderTail()).add(here.key, min(now, here.modified_at.timestamp()))
             elif there and not there.key.startswith(compliance.PREFIX):
                 erased += [there.key] if there.key in self._erased else []
                 gone += [] if hash(there.key) in self._load_noted() or hash(there) in self._skipped else [there]
@@ -223,7 +223,7 @@ class Mirror:
         self.done.rounds += 1
         return listed
 
-    def _follow(self, folder: str, tail: _Tail, now: float, stop: threading.Event | None) -> None:
+    def _follow(self, folder: str, tail: _FolderTail, now: float, stop: threading.Event | None) -> None:
         """Copy the objects that were appended to a folder."""
         known, last = set(tail.keys), tail.keys[-1]
         new = ((stat, None) for stat in self.pair.source.list(folder, after=tail.keys[0]) if stat.key not in known)
@@ -234,11 +234,11 @@ class Mirror:
             self._is_hurried = True  # a new timeline, whose history file is in another folder
         self._schedule(folder, tail, now)
 
-    def _schedule(self, folder: str, tail: _Tail, now: float) -> None:
+    def _schedule(self, folder: str, tail: _FolderTail, now: float) -> None:
         period = ObjectBeats.every.total_seconds() if folder == HEARTBEATS else 0.0
         tail.due_at = now + pace.poll_after(now - tail.active_at, period, self._interval)
 
-    def compare(self, settled_before: datetime, *, read: bool = False) -> Iterator[Difference | None]:
+    def compare(self, settled_before: datetime, *, read: bool = False) -> Iterator[MirrorDifference | None]:
         """Compare every object; yield None for one that is equal or whose deletion awaits the undo window."""
         return compare(self.pair.source, self.pair.target, self.pair.both(), settled_before, read=read)
 
@@ -381,7 +381,7 @@ def _growing_folder(bucket: str, key: str) -> str:
     return HEARTBEATS if bucket == "files" and key.startswith(HEARTBEATS) else ""
 
 
-def mirrors_of(settings: Settings, source: str, target: str) -> list[Mirror]:
+def mirrors_of(settings: Settings, source: str, target: str) -> list[BucketMirror]:
     """Open the mirrors of one region's buckets in another region.
 
     Raises:
@@ -396,9 +396,13 @@ def mirrors_of(settings: Settings, source: str, target: str) -> list[Mirror]:
     return [open_mirror(regions, pair) for pair in found.usable]
 
 
-def open_mirror(regions: Regions, pair: Pair, may_run: Callable[[float, float], bool] = lambda *_: True) -> Mirror:
+def open_mirror(
+    regions: RegionConfiguration, pair: BucketPair, may_run: Callable[[float, float], bool] = lambda *_: True
+) -> BucketMirror:
     """Open a mirror with the policy's undo window, and by default a long interval if either bucket is on AWS."""
     now, settings = datetime.now(UTC), regions.settings
     is_billed = any(isinstance(one, S3Objects) and is_aws(one.endpoint_url) for one in (pair.source, pair.target))
     interval = settings.mirror_interval_seconds or (pace.BILLED_INTERVAL if is_billed else pace.FREE_INTERVAL)
-    return Mirror(pair, now - subtract(now, regions.policies.undo_window), settings.scratch_dir, may_run, interval)
+    return BucketMirror(
+        pair, now - subtract(now, regions.policies.undo_window), settings.scratch_dir, may_run, interval
+    )

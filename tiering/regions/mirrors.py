@@ -1,4 +1,4 @@
-"""The `tiering mirror` service, which runs a `Mirror` for each bucket of each other region."""
+"""The `tiering mirror` service, which runs a `BucketMirror` for each bucket of each other region."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tiering.context import opened
 from tiering.erasure.stores.ledger import unfinished
 from tiering.errors import NotFound, PolicyError, TieringError, TransientError
 from tiering.model.text import plural
-from tiering.regions.buckets import Pair, find_pairs
-from tiering.regions.config import Regions, read_regions
-from tiering.regions.mirror import Mirror, open_mirror
+from tiering.regions.buckets import BucketPair, find_pairs
+from tiering.regions.config import RegionConfiguration, read_regions
+from tiering.regions.mirror import BucketMirror, open_mirror
 from tiering.service import Reporter, Service
 from tiering.settings import load_settings
-from tiering.stores.objects.inventory import Difference
+from tiering.stores.objects.inventory import MirrorDifference
 from tiering.stores.owner.guard import standalone_guard
 from tiering.stores.owner.plan import FILES, LAKE, VAULT
 
@@ -35,7 +35,7 @@ RELOAD_SECONDS, RELOADS_PER_SEARCH = 60.0, 60
 class PrimaryCheck:
     """Tells whether this region is the primary. The mirrors share it, so that they do not each poll the witness."""
 
-    def __init__(self, regions: Regions) -> None:
+    def __init__(self, regions: RegionConfiguration) -> None:
         self._own, self._primary, self._lease = regions.own, regions.policy.primary, regions.lease()
         self._asked_at, self._lock = -math.inf, threading.Lock()
 
@@ -49,13 +49,13 @@ class PrimaryCheck:
         return self._primary == self._own
 
 
-def _guarded(regions: Regions, pair: Pair) -> Pair:
+def _guarded(regions: RegionConfiguration, pair: BucketPair) -> BucketPair:
     """Let only the owner of a bucket write to its mirror, and not if the mirror is another installation's bucket."""
     name = {"lake": LAKE, "files": FILES, "backups": VAULT}[pair.name]
     return replace(pair, target=replace(pair.target, guard=standalone_guard(regions.settings, name, pair.target)))
 
 
-class Mirrors(Service):
+class MirrorService(Service):
     """The `tiering mirror` service: mirrors this region's buckets to all others while this region is the primary.
 
     Args:
@@ -67,7 +67,7 @@ class Mirrors(Service):
         self._report = report
         self._is_primary: PrimaryCheck | None = None
         self._reported: set[str] = set()
-        self.mirrors: list[Mirror] = []
+        self.mirrors: list[BucketMirror] = []
         self.unmirrored: list[TieringError] = []
         if not waits:
             self._open()
@@ -113,7 +113,7 @@ class Mirrors(Service):
         except TieringError as exc:
             self._report(str(exc))
 
-    def compare(self, *, read: bool) -> Iterator[tuple[Pair, Difference | None]]:
+    def compare(self, *, read: bool) -> Iterator[tuple[BucketPair, MirrorDifference | None]]:
         """Compare every object of every mirror with its source."""
         for mirror in self.mirrors:
             for found in mirror.compare(datetime.now(UTC) - max(self._lag, mirror.delay_max), read=read):
@@ -166,5 +166,5 @@ class Mirrors(Service):
             self._reported.add(text)
             self._report(text)
 
-    def _reporter(self, mirror: Mirror) -> Reporter:
+    def _reporter(self, mirror: BucketMirror) -> Reporter:
         return lambda problem: self._report(f"{mirror.pair.region}, {mirror.pair.name}: {problem}")

@@ -11,7 +11,7 @@ from tiering import errors
 from tiering.backup.sources import servers_of
 from tiering.backup.stores.postgres.wal import places_of as postgres_places
 from tiering.model.operators import OperatorKind, parse_operator
-from tiering.regions.stores.fence import Fence, ManualFence, OperatedFence, PostgresFence, RedisFence
+from tiering.regions.stores.fence import ManualFence, OperatedFence, PostgresFence, RedisFence, WriteFence
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import RegionSettings
 from tiering.stores.mongo.server.connection import places_of as mongo_places
@@ -43,11 +43,13 @@ def promoter_of(region: RegionSettings, source: str) -> Promoter | None:
         promoter: Promoter | None = patroni_of(region, source) or _operator_of(region, source)
     except errors.SettingsError as exc:
         promoter = _OutOfReach(exc)
-    return _Person(not promoter or promoter.streams_log) if "postgresql" in region.manual_promotion else promoter
+    return (
+        _ManualPromoter(not promoter or promoter.streams_log) if "postgresql" in region.manual_promotion else promoter
+    )
 
 
 @dataclass
-class _Person(Promoter):
+class _ManualPromoter(Promoter):
     """A person, for whom the failover waits. Our role then needs no privilege to promote."""
 
     streams_log: bool
@@ -74,7 +76,7 @@ class _OutOfReach(Promoter):
             raise self.error
 
 
-def postgres_fence(region: RegionSettings, source: str, url: SecretStr) -> Fence:
+def postgres_fence(region: RegionSettings, source: str, url: SecretStr) -> WriteFence:
     """Open the fence of one of a region's PostgreSQL servers."""
     name, operator = f"postgresql/{source}", _operator_of(region, source)
     if operator:
@@ -82,7 +84,7 @@ def postgres_fence(region: RegionSettings, source: str, url: SecretStr) -> Fence
     return ManualFence(name, url) if name in manual_stores(region) else PostgresFence(name, url)
 
 
-def database_fences(region: RegionSettings) -> list[Fence]:
+def database_fences(region: RegionSettings) -> list[WriteFence]:
     """Open the fences of a region's databases. A provider that moves a replica set's primary also ends the old one."""
     fences = [postgres_fence(region, source, url) for source, url in postgres_servers(region).items()]
     if "mongodb" not in region.manual_promotion:
@@ -90,13 +92,13 @@ def database_fences(region: RegionSettings) -> list[Fence]:
     return fences
 
 
-def fences_of(places: Mapping[str, RegionSettings], name: str) -> list[Fence]:
+def fences_of(places: Mapping[str, RegionSettings], name: str) -> list[WriteFence]:
     """Open the fences of a region's databases, and then that of its cache."""
     region, is_shared = places[name], any(place.redis_url for other, place in places.items() if other != name)
     return database_fences(region) + ([redis_fence(region, region.redis_url, is_shared)] if region.redis_url else [])
 
 
-def redis_fence(region: RegionSettings, url: SecretStr, is_shared: bool = True) -> Fence:
+def redis_fence(region: RegionSettings, url: SecretStr, is_shared: bool = True) -> WriteFence:
     """Open the fence of a region's Redis. `is_shared`: another region has Redis too."""
     if group := elasticache_of(region):
         return RedisFence("redis/main", url, group.is_copy)

@@ -16,12 +16,12 @@ from tiering.model.regions import Picture, RegionPolicy, Role
 from tiering.model.watched import Sample, Series
 from tiering.policy.regions import parse_regions
 from tiering.regions.config import load_places, open_bucket
-from tiering.regions.plan.status import Observation, evaluate_regions
+from tiering.regions.plan.status import StoreObservation, evaluate_regions
 from tiering.regions.servers import elasticache_of, mongo_servers, postgres_servers, promoter_of
 from tiering.regions.stores.mongo import RegionMembers, why_not_elected
 from tiering.regions.stores.redis import RegionRedis, RegionRedisBeats
 from tiering.settings import RegionSettings, Settings, read_policies
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
 from tiering.stores.operators.elasticache import ElastiCache
@@ -35,7 +35,7 @@ BEATS = 60
 
 TIMEOUT_SECONDS = 15.0
 
-Probes = Mapping[str, Callable[[], Observation | None]]
+Probes = Mapping[str, Callable[[], StoreObservation | None]]
 """For each store of a region, the function that inspects it. It returns None for a cache that is not replicated."""
 
 
@@ -64,26 +64,26 @@ def poll_regions(policy: RegionPolicy, probes: Mapping[str, Probes], now: dateti
 
 
 class _Poll(threading.Thread):
-    def __init__(self, store: str, probe: Callable[[], Observation | None]) -> None:
+    def __init__(self, store: str, probe: Callable[[], StoreObservation | None]) -> None:
         super().__init__(name=f"inspect {store}", daemon=True)
         self._store, self._probe = store, probe
-        silent = Observation(store, Role.SILENT, problem=f"no response in {TIMEOUT_SECONDS:.0f} s")
-        self._found: Observation | None = silent
+        silent = StoreObservation(store, Role.SILENT, problem=f"no response in {TIMEOUT_SECONDS:.0f} s")
+        self._found: StoreObservation | None = silent
         self.start()
 
     def run(self) -> None:
         try:
             self._found = self._probe()
         except errors.TieringError as exc:
-            self._found = Observation(self._store, Role.SILENT, problem=exc.cause)
+            self._found = StoreObservation(self._store, Role.SILENT, problem=exc.cause)
 
-    def result(self) -> Observation | None:
+    def result(self) -> StoreObservation | None:
         self.join(TIMEOUT_SECONDS)
         return self._found
 
 
 def _probes(region: RegionSettings, until_end: ExitStack) -> Probes:
-    probes: dict[str, Callable[[], Observation | None]] = {}
+    probes: dict[str, Callable[[], StoreObservation | None]] = {}
     for source, url in postgres_servers(region).items():
         database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
         probes[name] = partial(_inspect_postgres, name, database, promoter_of(region, source))
@@ -95,28 +95,30 @@ def _probes(region: RegionSettings, until_end: ExitStack) -> Probes:
         probes["redis/main"] = partial(_inspect_redis, "redis/main", redis, elasticache_of(region))
     if region.s3_url is not None:
         files = ObjectBeats("application_data/main", open_bucket(region, region.files_bucket))
-        probes[files.name] = lambda: Observation(files.name, None, files.read(BEATS), files.every)
+        probes[files.name] = lambda: StoreObservation(files.name, None, files.read(BEATS), files.every)
     return probes
 
 
-def _inspect_postgres(name: str, database: Postgres, promoter: Promoter | None) -> Observation:
+def _inspect_postgres(name: str, database: Postgres, promoter: Promoter | None) -> StoreObservation:
     ledger = PostgresBeats(name, database)
     role, clock, problem = role_of(database, promoter)
-    return Observation(name, role, ledger.read(BEATS), ledger.every, clock, problem)
+    return StoreObservation(name, role, ledger.read(BEATS), ledger.every, clock, problem)
 
 
-def inspect_mongo(name: str, members: RegionMembers, *, is_manual: bool = False) -> Observation:
+def inspect_mongo(name: str, members: RegionMembers, *, is_manual: bool = False) -> StoreObservation:
     """Inspect the members of a MongoDB replica set that are in one region."""
     member = members.most_advanced()
     if not (member.is_primary or member.hello.get("secondary")):
-        return Observation(name, Role.COPY, problem="it is not a secondary: in initial sync, recovering or removed")
+        return StoreObservation(
+            name, Role.COPY, problem="it is not a secondary: in initial sync, recovering or removed"
+        )
     role = Role.PRIMARY if member.is_primary else Role.COPY
     problem = "" if member.is_primary or is_manual else why_not_elected(member)
     if member.is_primary and not members.has_others(member) and _was_fed_by_follower(member.server):
         role, problem = Role.COPY, "it is an earlier release's copy: run `tiering stack up --regions 2`"
-    with closing(Documents(member.url, name)) as documents:
+    with closing(MongoDatabase(member.url, name)) as documents:
         ledger = MongoBeats(name, documents)
-        return Observation(name, role, ledger.read(BEATS), ledger.every, None, problem)
+        return StoreObservation(name, role, ledger.read(BEATS), ledger.every, None, problem)
 
 
 def _was_fed_by_follower(server: MongoServer) -> bool:
@@ -125,14 +127,14 @@ def _was_fed_by_follower(server: MongoServer) -> bool:
         return server.database(RECOVERY)["follower"].find_one({"state": {"$ne": "promoted"}}, {"_id": 1}) is not None
 
 
-def _inspect_redis(name: str, redis: RegionRedis, group: ElastiCache | None) -> Observation | None:
+def _inspect_redis(name: str, redis: RegionRedis, group: ElastiCache | None) -> StoreObservation | None:
     try:
         redis.refresh()
     except errors.Unsupported:
         return None
     role, problem = (Role.COPY, group.why_not()) if group and group.is_copy() else redis.role()
     ledger = RegionRedisBeats(name, redis)
-    return Observation(name, role, ledger.read(BEATS), ledger.every, None, problem)
+    return StoreObservation(name, role, ledger.read(BEATS), ledger.every, None, problem)
 
 
 def open_lag_collector(settings: Settings, until_end: ExitStack) -> Callable[[], Sample] | None:

@@ -12,7 +12,7 @@ from typing import TypeVar
 from tiering import errors
 from tiering.model.regions import RegionPolicy
 from tiering.regions.config import load_places
-from tiering.regions.mirror import Mirror, mirrors_of
+from tiering.regions.mirror import BucketMirror, mirrors_of
 from tiering.regions.servers import (
     elasticache_of,
     mongo_servers,
@@ -21,7 +21,7 @@ from tiering.regions.servers import (
     promoter_of,
     redis_fence,
 )
-from tiering.regions.stores.fence import Fence, ManualFence
+from tiering.regions.stores.fence import ManualFence, WriteFence
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres
@@ -33,7 +33,7 @@ AGAIN_SECONDS, STALL_SECONDS = 0.05, 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Incumbent:
+class IncumbentRegion:
     """The stores of a primary region that is still up.
 
     Attributes:
@@ -48,7 +48,7 @@ class Incumbent:
 
 
 @contextmanager
-def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) -> Iterator[Incumbent]:
+def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) -> Iterator[IncumbentRegion]:
     """Open the stores of the primary region for a switchover that `preflight.py` has checked."""
     places = load_places(settings, policy)
     here, there = places[old], places[to]
@@ -74,15 +74,15 @@ def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) 
             if "mongodb" not in here.manual_promotion:
                 fence[name] = ours.block_writes
         drain |= {f"bucket {one.pair.name}": partial(_drain_bucket, one) for one in mirrors_of(settings, old, to)}
-        yield Incumbent(fence, drain, manual)
+        yield IncumbentRegion(fence, drain, manual)
 
 
-def _fence_cache(fence: Fence) -> None:
+def _fence_cache(fence: WriteFence) -> None:
     with suppress(errors.TieringError):  # the cache never stops a switchover
         fence.block_writes()
 
 
-def _drain_bucket(mirror: Mirror) -> None:
+def _drain_bucket(mirror: BucketMirror) -> None:
     failed_before = mirror.done.failed
     mirror.catch_up()
     if mirror.done.failed > failed_before or mirror.done.archived:

@@ -10,19 +10,19 @@ from tiering.model.scaling import Action, Scaled
 from tiering.model.text import plural
 from tiering.scaling.postgres import PostgresStore
 from tiering.scaling.redis import RedisStore
-from tiering.scaling.store import History, Nodes, Status, Store, read_policy
+from tiering.scaling.store import NodeScaler, ScaledStore, ScalingHistory, ScalingStatus, read_policy
 from tiering.settings import Settings
 
 Report = Callable[[str], None]
 NOT_SCALABLE = (errors.SettingsError, errors.Unsupported)
 
 
-def inspect(store: Store, now: datetime) -> Status:
+def inspect(store: ScaledStore, now: datetime) -> ScalingStatus:
     """Measure and decide without changing anything."""
     return store.evaluate(now)[0]
 
 
-def step(store: Store, now: datetime, report: Report = lambda _: None) -> Status:
+def step(store: ScaledStore, now: datetime, report: Report = lambda _: None) -> ScalingStatus:
     """Measure, decide, apply the decision and save the history."""
     if store.nodes.blocker() and not store.samples_while_blocked:
         return inspect(store, now)
@@ -31,12 +31,12 @@ def step(store: Store, now: datetime, report: Report = lambda _: None) -> Status
         status, history = store.evaluate(now)
         decision = status.decision
         if decision.action is not Action.STAY and _resize(store.nodes, decision.nodes, report, f": {decision.reason}"):
-            history = History(now)
+            history = ScalingHistory(now)
         store.save(history)
     return status
 
 
-def scale_to(store: Store, count: int, now: datetime, report: Report = lambda _: None) -> int:
+def scale_to(store: ScaledStore, count: int, now: datetime, report: Report = lambda _: None) -> int:
     """Set the node count manually and return the previous one.
 
     Raises:
@@ -54,13 +54,13 @@ def scale_to(store: Store, count: int, now: datetime, report: Report = lambda _:
         before = store.nodes.count()
         _settle(store.nodes, report)
         if _resize(store.nodes, count, report):
-            store.save(History(now))
+            store.save(ScalingHistory(now))
     return before
 
 
 def on_both(
-    settings: Settings, operation: Callable[[Store], Status], report: Report
-) -> tuple[Status | None, Status | None]:
+    settings: Settings, operation: Callable[[ScaledStore], ScalingStatus], report: Report
+) -> tuple[ScalingStatus | None, ScalingStatus | None]:
     """Run an operation on Redis and on PostgreSQL. A store that cannot be scaled from here gives None.
 
     Raises:
@@ -89,13 +89,13 @@ def on_both(
     return redis, None
 
 
-def _settle(nodes: Nodes, report: Report) -> None:
+def _settle(nodes: NodeScaler, report: Report) -> None:
     if not (nodes.blocker() or nodes.is_settled()):
         report("completing an interrupted change")
         nodes.settle()
 
 
-def _resize(nodes: Nodes, count: int, report: Report, reason: str = "") -> bool:
+def _resize(nodes: NodeScaler, count: int, report: Report, reason: str = "") -> bool:
     """Resize, and return whether the count changed."""
     before = nodes.count()
     if count != before:

@@ -22,7 +22,15 @@ from tiering.embedded.stack import REGIONS
 from tiering.embedded.state import write_private
 from tiering.model.scaling import Action, Decision, Sample, Scaled, ScalingState
 from tiering.scaling.plan.decide import GAP_MAX, decide
-from tiering.scaling.store import History, Nodes, OperatedNodes, Status, Store, busy_reason, read_policy
+from tiering.scaling.store import (
+    NodeScaler,
+    OperatedNodes,
+    ScaledStore,
+    ScalingHistory,
+    ScalingStatus,
+    busy_reason,
+    read_policy,
+)
 from tiering.settings import Settings
 from tiering.stores.operators.opening import open_postgres_operator
 from tiering.stores.operators.port import PostgresOperator
@@ -47,14 +55,14 @@ class CpuUse:
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class CpuReading:
     """Cumulative CPU seconds by server name and process, at an instant of the monotonic clock."""
 
     clock: float
     seconds: dict[str, float]
 
 
-class PostgresStore(Store):
+class PostgresStore(ScaledStore):
     """The hot PostgreSQL of an operator or of the embedded stack.
 
     Raises:
@@ -75,15 +83,15 @@ class PostgresStore(Store):
         self.policy, self.nodes_min = policy, policy.nodes_min if self._is_automatic else 0
 
     @override
-    def evaluate(self, now: datetime) -> tuple[Status, History]:
-        count, history = self.nodes.count(), History.from_json(self.nodes.load(), now)
+    def evaluate(self, now: datetime) -> tuple[ScalingStatus, ScalingHistory]:
+        count, history = self.nodes.count(), ScalingHistory.from_json(self.nodes.load(), now)
         use, used = self.nodes.measure(now)
         if used is not None:
             history = history.with_sample(Sample(now, used, count))
         decision = self._decide(history, count, now)
-        return Status(self.policy, self._is_automatic, count, use, used, history.changed_at, decision), history
+        return ScalingStatus(self.policy, self._is_automatic, count, use, used, history.changed_at, decision), history
 
-    def _decide(self, history: History, count: int, now: datetime) -> Decision:
+    def _decide(self, history: ScalingHistory, count: int, now: datetime) -> Decision:
         if not self._is_automatic:
             return Decision(Action.STAY, count, f"the policy file has no auto_scaling.{Scaled.POSTGRESQL}")
         # Below the minimum, all missing replicas are added at once and the cooldown does not apply.
@@ -95,11 +103,11 @@ class PostgresStore(Store):
         return replace(decision, nodes=self.nodes_min) if is_short and decision.action is Action.OUT else decision
 
     @override
-    def save(self, history: History) -> None:
+    def save(self, history: ScalingHistory) -> None:
         self.nodes.save(history)
 
 
-class EmbeddedReplicas(Nodes):
+class EmbeddedReplicas(NodeScaler):
     """The replicas of the embedded stack. The history is a file in the stack's directory."""
 
     def __init__(self, url: SecretStr) -> None:
@@ -110,7 +118,7 @@ class EmbeddedReplicas(Nodes):
             raise errors.Unsupported("scale", "PostgreSQL", "it is not part of an embedded stack on this machine", hint)
         self._stack = Stack(data.parent, services={"postgres"})
         self._file = self._stack.directory / HISTORY_NAME
-        self._reading: Reading | None = None
+        self._reading: CpuReading | None = None
 
     @override
     def lock(self) -> AbstractContextManager[None]:
@@ -144,7 +152,7 @@ class EmbeddedReplicas(Nodes):
         """Return each reader's CPU use since the saved reading, and the sum: the readers share one machine."""
         try:
             saved = json.loads(self.load())["reading"]
-            earlier = Reading(float(saved["clock"]), dict(saved["seconds"]))
+            earlier = CpuReading(float(saved["clock"]), dict(saved["seconds"]))
         except (ValueError, KeyError, TypeError):  # missing, or written by another version
             earlier = None
         self._reading = self._read_cpu()
@@ -158,17 +166,17 @@ class EmbeddedReplicas(Nodes):
         use = tuple(cpu_use(earlier, self._reading, os.cpu_count() or 1))
         return use, sum(one.used for one in use)
 
-    def _read_cpu(self) -> Reading:
+    def _read_cpu(self) -> CpuReading:
         names = [replica.name for replica in self._stack.replicas.wanted()] or [self._stack.postgres.name]
         servers = {name: process for name in names if (process := self._stack.state.process(name))}
         seconds = {f"{name} {one.pid}/{one.started}": measure_work([one.pid])[0] for name, one in servers.items()}
-        return Reading(time.monotonic(), seconds)
+        return CpuReading(time.monotonic(), seconds)
 
     def load(self) -> str:
         """Return the saved history as JSON, or an empty string."""
         return self._file.read_text() if self._file.exists() else ""
 
-    def save(self, history: History) -> None:
+    def save(self, history: ScalingHistory) -> None:
         """Save the history, with the reading that the next measurement starts from."""
         write_private(self._file, history.to_json(reading=asdict(self._reading) if self._reading else None))
 
@@ -193,14 +201,14 @@ class OperatedReplicas(OperatedNodes):
             rows = fetch(connection, "SELECT content FROM tiering.note WHERE name = %s", (HISTORY_NAME,))
         return str(rows[0][0]) if rows else ""
 
-    def save(self, history: History) -> None:
+    def save(self, history: ScalingHistory) -> None:
         """Save the history."""
         with closing(self._ledger), self._ledger.transaction("save", HISTORY_NAME) as connection:
             execute(connection, _CREATE)
             execute(connection, _SAVE, (HISTORY_NAME, history.to_json()))
 
 
-def cpu_use(earlier: Reading, later: Reading, cpus: int) -> Iterator[CpuUse]:
+def cpu_use(earlier: CpuReading, later: CpuReading, cpus: int) -> Iterator[CpuUse]:
     """Yield each server's CPU use between two readings."""
     available = max(later.clock - earlier.clock, 1e-3) * cpus
     for server, seconds in later.seconds.items():

@@ -16,7 +16,15 @@ from tiering.model.hash_slots import SLOTS
 from tiering.model.scaling import Sample, Scaled, ScalingState
 from tiering.scaling.plan.decide import decide
 from tiering.scaling.plan.slots import plan_slots
-from tiering.scaling.store import History, Nodes, OperatedNodes, Status, Store, busy_reason, read_policy
+from tiering.scaling.store import (
+    NodeScaler,
+    OperatedNodes,
+    ScaledStore,
+    ScalingHistory,
+    ScalingStatus,
+    busy_reason,
+    read_policy,
+)
 from tiering.scaling.stores.redis import find_stack, measure_memory, read_key, write_key
 from tiering.settings import Settings
 from tiering.stores.operators.opening import open_redis_operator
@@ -26,13 +34,13 @@ HISTORY_KEY = "tiering:scaling"
 
 
 @dataclass(frozen=True, slots=True)
-class RedisStatus(Status):
+class RedisStatus(ScalingStatus):
     """`used` is the fraction of `maxmemory` that holds recently used keys, `taken` the fraction that is allocated."""
 
     taken: float
 
 
-class RedisStore(Store):
+class RedisStore(ScaledStore):
     """The Redis Cluster of an operator or of the embedded stack.
 
     Raises:
@@ -51,11 +59,11 @@ class RedisStore(Store):
         self.nodes_min = self.policy.nodes_min
 
     @override
-    def evaluate(self, now: datetime) -> tuple[Status, History]:
+    def evaluate(self, now: datetime) -> tuple[ScalingStatus, ScalingHistory]:
         count, use = self.nodes.count(), measure_memory(self._url, read_topology(self._url))
         limit = sum(one.bytes_max for one in use)
         used, taken = sum(one.used_bytes for one in use) / limit, sum(one.taken_bytes for one in use) / limit
-        history = History.from_json(read_key(self._url, HISTORY_KEY), now).with_sample(Sample(now, used, count))
+        history = ScalingHistory.from_json(read_key(self._url, HISTORY_KEY), now).with_sample(Sample(now, used, count))
         syncing = [one.master for one in use if one.is_being_copied]
         busy = f"a full sync of {syncing[0]} is running" if syncing else busy_reason(self.nodes)
         state = ScalingState(count, history.changed_at, busy, self.nodes.may_scale_in)
@@ -64,11 +72,11 @@ class RedisStore(Store):
         return status, history
 
     @override
-    def save(self, history: History) -> None:
+    def save(self, history: ScalingHistory) -> None:
         write_key(self._url, HISTORY_KEY, history.to_json())
 
 
-class EmbeddedMasters(Nodes):
+class EmbeddedMasters(NodeScaler):
     """The masters of the embedded stack. Scaling in removes the newest ones."""
 
     def __init__(self, url: SecretStr) -> None:

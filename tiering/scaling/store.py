@@ -19,7 +19,7 @@ SAMPLES_MAX = 60
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class ScalingStatus:
     """A store's utilization and the scaling decision.
 
     Attributes:
@@ -38,7 +38,7 @@ class Status:
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class ScalingHistory:
     """The state kept between decisions. If it is lost, sampling and the cooldown start again.
 
     Attributes:
@@ -49,9 +49,9 @@ class History:
     changed_at: datetime
     samples: tuple[Sample, ...] = ()
 
-    def with_sample(self, sample: Sample) -> History:
+    def with_sample(self, sample: Sample) -> ScalingHistory:
         """Append a sample, keeping the newest SAMPLES_MAX."""
-        return History(self.changed_at, (*self.samples, sample)[-SAMPLES_MAX:])
+        return ScalingHistory(self.changed_at, (*self.samples, sample)[-SAMPLES_MAX:])
 
     def to_json(self, **extra: object) -> str:
         """Serialize the history, with optional extra keys."""
@@ -59,17 +59,17 @@ class History:
         return json.dumps({"changed_at": self.changed_at.isoformat(), "samples": samples, **extra})
 
     @staticmethod
-    def from_json(text: str, now: datetime) -> History:
+    def from_json(text: str, now: datetime) -> ScalingHistory:
         """Parse a history. Empty or unreadable text starts a new one at `now`."""
         try:
             saved = json.loads(text)
             samples = (Sample(datetime.fromisoformat(at), use, nodes) for at, use, nodes in saved.get("samples", ()))
-            return History(datetime.fromisoformat(saved["changed_at"]), tuple(samples))
+            return ScalingHistory(datetime.fromisoformat(saved["changed_at"]), tuple(samples))
         except (ValueError, KeyError, TypeError, AttributeError):
-            return History(now)
+            return ScalingHistory(now)
 
 
-class Nodes(Protocol):
+class NodeScaler(Protocol):
     """Changes the node count of a running store. An interrupted change stays unsettled until `settle` completes it."""
 
     may_scale_in: bool = True
@@ -93,7 +93,7 @@ class Nodes(Protocol):
         """Complete an interrupted change."""
 
 
-class Store(Protocol):
+class ScaledStore(Protocol):
     """A store as the scaler sees it. Create one per operation: an operator's state is read only once.
 
     Attributes:
@@ -104,19 +104,19 @@ class Store(Protocol):
 
     name: str
     noun: str
-    nodes: Nodes
+    nodes: NodeScaler
     policy: ScalingPolicy
     nodes_min: int
     samples_while_blocked: bool
 
-    def evaluate(self, now: datetime) -> tuple[Status, History]:
+    def evaluate(self, now: datetime) -> tuple[ScalingStatus, ScalingHistory]:
         """Measure and decide. The returned history includes the new sample and is not saved yet."""
 
-    def save(self, history: History) -> None:
+    def save(self, history: ScalingHistory) -> None:
         """Save the history for the next run."""
 
 
-class OperatedNodes(Nodes):
+class OperatedNodes(NodeScaler):
     """Nodes run by a Kubernetes operator or by AWS. A resize is requested but not awaited: it can take an hour.
 
     The count is read once, so concurrent runs that reach the same decision request the same count and need no lock.
@@ -151,7 +151,7 @@ class OperatedNodes(Nodes):
         """Do nothing: the operator completes its own changes."""
 
 
-def busy_reason(nodes: Nodes) -> str:
+def busy_reason(nodes: NodeScaler) -> str:
     """Return why no scaling step can start now, or an empty string."""
     return nodes.blocker() or ("" if nodes.is_settled() else "the last change has not finished")
 

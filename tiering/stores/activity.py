@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 
 @dataclass(eq=False)
-class Activity:
+class RunActivity:
     """The store calls and PostgreSQL sessions of one run in this process.
 
     Attributes:
@@ -30,10 +30,10 @@ class Activity:
     is_stopped: bool = False
 
 
-current: ContextVar[Activity | None] = ContextVar("activity", default=None)
+current: ContextVar[RunActivity | None] = ContextVar("activity", default=None)
 """The activity of the run whose step this thread is running. The threads that a step starts do not inherit it."""
 
-watched: set[Activity] = set()
+watched: set[RunActivity] = set()
 """The activities of the runs that are being watched now."""
 
 
@@ -49,4 +49,4 @@ def note_call() -> None:
 
 def ignore_this_thread() -> None:
     """Do not count this thread's calls: it makes them on a timer, also while the run hangs."""
-    current.set(Activity())
+    current.set(RunActivity())

@@ -28,7 +28,7 @@ LEASES = "lease/"
 HELD, CLOSED, BEAT, _KNOCK = "held", "closed", "beat-", "knock-"
 
 
-class Records(Protocol):
+class RecordStore(Protocol):
     """Small write-once objects: encrypted in the vault, or unencrypted where there is no key."""
 
     def put(self, name: str, data: bytes) -> object:
@@ -70,14 +70,14 @@ class EpochState:
 
 
 @dataclass(frozen=True)
-class Epochs:
+class EpochLog:
     """The epochs of one subject.
 
     Attributes:
         hint: the remedy in `LeaseHeld` errors.
     """
 
-    records: Records
+    records: RecordStore
     subject: str
     hint: str
 
@@ -155,7 +155,7 @@ class Epochs:
         return LeaseHeld("lease", self.subject, cause, self.hint)
 
 
-def past_epoch_names(records: Records, before: datetime) -> list[str]:
+def past_epoch_names(records: RecordStore, before: datetime) -> list[str]:
     """List the objects of superseded epochs that ended before `before`; they can be deleted."""
     newest: dict[str, int] = {}
     objects: list[tuple[str, int, ObjectStat]] = []

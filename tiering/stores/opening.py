@@ -30,7 +30,7 @@ from tiering.stores.warm.timescale import ChosenWarm
 if TYPE_CHECKING:
     from tiering.stores.keyring import Keyring
     from tiering.stores.lake.tables import IcebergLake
-    from tiering.stores.mongo.documents import Documents
+    from tiering.stores.mongo.documents import MongoDatabase
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Stores:
     objects: S3Objects
     files: S3Objects
     lake_bucket: str
-    open_documents: Callable[[], tuple[Documents, Documents]]
+    open_documents: Callable[[], tuple[MongoDatabase, MongoDatabase]]
     """Returns the hot and the warm MongoDB. A query of tables does not import their driver."""
     is_one_database: bool
     scratch_dir: Path | None
@@ -69,12 +69,12 @@ class Stores:
         return self.open_lake()
 
     @property
-    def hot_documents(self) -> Documents:
+    def hot_documents(self) -> MongoDatabase:
         """The hot MongoDB."""
         return self.open_documents()[0]
 
     @property
-    def warm_documents(self) -> Documents:
+    def warm_documents(self) -> MongoDatabase:
         """The warm MongoDB."""
         return self.open_documents()[1]
 
@@ -105,7 +105,7 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             closing.callback(store.close)
 
         @cache
-        def open_guarded_documents() -> tuple[Documents, Documents]:
+        def open_guarded_documents() -> tuple[MongoDatabase, MongoDatabase]:
             hot_documents, warm_documents = open_documents(settings, closing)
             hot_documents.guard, warm_documents.guard = ownership.guard(HOT_MONGO), ownership.guard(WARM_MONGO)
             return hot_documents, warm_documents

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tiering.access.plan.calendars import sessions_for
 from tiering.access.plan.freshness import (
     JITTER,
-    Phase,
+    ExchangePhase,
     jittered,
     realised_volatility,
     session_seconds,
@@ -21,7 +21,7 @@ from tiering.access.plan.freshness import (
 )
 
 
-def phase(market: str, text: str) -> Phase:
+def phase(market: str, text: str) -> ExchangePhase:
     now = datetime.fromisoformat(text).astimezone(UTC)
     sessions = sessions_for(market, now)
     assert sessions is not None
@@ -145,5 +145,5 @@ def test_ttl_never_exceeds_a_limit(market: str, naive: datetime, base: float, vo
     seconds = time_to_live(base, sessions, now, volatility, by_volatility=True)
     assert 0 < seconds <= min(base, 3600, volatility_seconds(volatility))
     opens = sessions.next_open(now)
-    if sessions.phase(now) is not Phase.TRADING and opens is not None:
+    if sessions.phase(now) is not ExchangePhase.TRADING and opens is not None:
         assert now + timedelta(seconds=seconds) <= opens + timedelta(seconds=300)

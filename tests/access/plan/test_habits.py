@@ -5,13 +5,13 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from tiering.access.preload.plan.habits import FEATURES, SLOTS, Floats, Habits
+from tiering.access.preload.plan.habits import FEATURES, SLOTS, Floats, ReadHabits
 
 KEYS, READERS = 30, 5
 LIFE = np.array([0, 1, 3, 48, 1] * 6)
 
 
-def live(habits: Habits, seed: int, days: int, slots: int = SLOTS) -> None:
+def live(habits: ReadHabits, seed: int, days: int, slots: int = SLOTS) -> None:
     """Simulate random reads, plus keys 0 and 1 every day at 10:00. The last day stops after `slots` slots."""
     dice = np.random.default_rng(seed)
     for day in range(days):
@@ -25,18 +25,18 @@ def live(habits: Habits, seed: int, days: int, slots: int = SLOTS) -> None:
             habits.end_day(True)
 
 
-def seen(habits: Habits, slot: int, name: str) -> Floats:
+def seen(habits: ReadHabits, slot: int, name: str) -> Floats:
     return habits.features(slot, True, LIFE)[:, FEATURES.index(name)]
 
 
 @pytest.fixture
-def habits() -> Habits:
-    made = Habits(np.arange(KEYS) // 3, READERS)
+def habits() -> ReadHabits:
+    made = ReadHabits(np.arange(KEYS) // 3, READERS)
     live(made, seed=1, days=8, slots=60)
     return made
 
 
-def test_daily_habit_shows_before_its_slot(habits: Habits) -> None:
+def test_daily_habit_shows_before_its_slot(habits: ReadHabits) -> None:
     usual = seen(habits, 60, "same_slot")
     assert usual[0] == pytest.approx(1.0)
     assert usual[2:].max() < 0.8
@@ -44,7 +44,7 @@ def test_daily_habit_shows_before_its_slot(habits: Habits) -> None:
     assert seen(habits, 100, "same_slot").max() == 0.0
 
 
-def test_features_are_finite_in_every_slot(habits: Habits) -> None:
+def test_features_are_finite_in_every_slot(habits: ReadHabits) -> None:
     for slot in range(SLOTS):
         for is_open in (True, False):
             found = habits.features(slot, is_open, LIFE)
@@ -53,12 +53,12 @@ def test_features_are_finite_in_every_slot(habits: Habits) -> None:
 
 
 def test_features_have_no_side_effects_and_restored_state_is_equivalent() -> None:
-    one, other = (Habits(np.arange(KEYS) // 3, READERS) for _ in range(2))
+    one, other = (ReadHabits(np.arange(KEYS) // 3, READERS) for _ in range(2))
     for habits in (one, other):
         live(habits, seed=2, days=4)
         habits.end_day(True)
     one.features(60, True, LIFE)
-    restored = Habits.restored({name: array.copy() for name, array in one.arrays().items()})
+    restored = ReadHabits.restored({name: array.copy() for name, array in one.arrays().items()})
     for habits in (restored, other):
         live(habits, seed=3, days=1, slots=70)
     assert (restored.features(70, True, LIFE) == other.features(70, True, LIFE)).all()

@@ -4,7 +4,7 @@ from hypothesis import given, seed
 from hypothesis import strategies as st
 
 from tiering.access.plan.histogram import step_of
-from tiering.access.plan.reports import Report, parse_report, sum_up
+from tiering.access.plan.reports import ClientReport, parse_report, sum_up
 from tiering.model.watched import Series
 
 JSON = st.recursive(
@@ -20,7 +20,7 @@ COUNTS = st.dictionaries(st.sampled_from(["hit", "cache", "database", "warm"]), 
     COUNTS, COUNTS, st.dictionaries(st.text(max_size=5), st.dictionaries(st.integers(-145, 145), st.integers(0, 99)))
 )
 def test_report_round_trips(reads, failed, times):
-    report = Report(reads, failed, times)
+    report = ClientReport(reads, failed, times)
     assert parse_report(report.text()) == report
 
 
@@ -36,9 +36,11 @@ def test_malformed_report_parses_to_none(text, value):
 
 def test_reports_of_two_clients_are_aggregated():
     slow, fast = step_of(1.5), step_of(0.01)
-    one = Report({"hit": 60, "database": 20}, {}, {"warm": {fast: 10}, "database hot PostgreSQL": {fast: 30}})
-    two = Report({"cache": 10, "timeout": 10}, {"warm": 5}, {"warm": {slow: 10}, "database hot PostgreSQL": {slow: 12}})
-    old = Report({"database": 100}, {}, {})
+    one = ClientReport({"hit": 60, "database": 20}, {}, {"warm": {fast: 10}, "database hot PostgreSQL": {fast: 30}})
+    two = ClientReport(
+        {"cache": 10, "timeout": 10}, {"warm": 5}, {"warm": {slow: 10}, "database hot PostgreSQL": {slow: 12}}
+    )
+    old = ClientReport({"database": 100}, {}, {})
     found = sum_up([(0.0, old), (250.0, old), (990.0, one), (999.0, two)], 1000.0)
     assert found[Series("cache_hit_ratio")] == 0.7
     assert found[Series("throughput_requests_per_second")] == 120 / 60
@@ -51,7 +53,7 @@ def test_reports_of_two_clients_are_aggregated():
 
 
 def test_single_slow_query_is_counted_but_gives_no_percentile():
-    report = Report(times={"database warm PostgreSQL": {step_of(1.5): 1, step_of(0.01): 3}})
+    report = ClientReport(times={"database warm PostgreSQL": {step_of(1.5): 1, step_of(0.01): 3}})
     found = sum_up([(999.0, report)], 1000.0)
     assert found[Series("slow_query_count")] == 1
     assert Series("query_execution_time_p95", "warm PostgreSQL") not in found

@@ -12,10 +12,10 @@ from tiering.access.plan.calendars import sessions_for
 from tiering.access.plan.sessions import user_key
 from tiering.access.plan.warming import (
     UNLIMITED,
-    Candidate,
-    Choice,
-    Interest,
+    MarketInterest,
     Mode,
+    WarmingCandidate,
+    WarmingChoice,
     choose,
     closed,
     days_of,
@@ -93,7 +93,7 @@ def test_previous_day_is_a_trading_day() -> None:
     assert days_of(Mode.POPULAR, "CN", sessions_for("CN", monday), monday) == (date(2024, 6, 17),)
 
 
-INTEREST = Interest(
+INTEREST = MarketInterest(
     reads={"600519": 90.0, "000001": 3.0},
     watchers={"600519": 4, "300750": 10},
     holders={"601318": 2},
@@ -107,7 +107,7 @@ def test_popular_symbols_are_read_watched_or_held() -> None:
     assert [symbol for symbol, _, _ in popular_symbols(INTEREST)] == ["600519", "300750", "601318", "000001"]
     assert [symbol for symbol, _, _ in popular_symbols(INTEREST, is_active_only=True)] == ["600519", "601318", "000001"]
     assert popular_symbols(INTEREST)[0][2] == "read 90 times a day, watched by 4"
-    assert popular_symbols(Interest()) == []
+    assert popular_symbols(MarketInterest()) == []
 
 
 def test_each_mode_wants_its_own_keys() -> None:
@@ -137,8 +137,8 @@ NOW = at("2024-06-17T08:00+08:00")
 def test_a_report_names_no_user() -> None:
     key = user_key("prefs", "u-4711")
     assert "u-4711" in key
-    assert Candidate(key, "prefs", 1.0, "").label == "prefs of a user"
-    assert Candidate("price:S1:latest", "price", 1.0, "").label == "price:S1:latest"
+    assert WarmingCandidate(key, "prefs", 1.0, "").label == "prefs of a user"
+    assert WarmingCandidate("price:S1:latest", "price", 1.0, "").label == "price:S1:latest"
 
 
 def test_key_value_is_the_probability_of_a_read_within_its_ttl() -> None:
@@ -156,10 +156,10 @@ def test_free_bytes_reserves_a_tenth_and_counts_half_of_idle_memory() -> None:
 
 
 def test_best_hits_per_byte_come_first_and_a_renewal_adds_nothing() -> None:
-    big = Candidate("ohlcv:A", "ohlcv", 0.9, "", "r1")
-    small = Candidate("quote:A", "quote", 0.5, "", "r1")
-    there = Candidate("quote:B", "quote", 0.1, "", "r1", size_bytes=400)
-    other = Candidate("quote:C", "quote", 0.4, "", "r2")
+    big = WarmingCandidate("ohlcv:A", "ohlcv", 0.9, "", "r1")
+    small = WarmingCandidate("quote:A", "quote", 0.5, "", "r1")
+    there = WarmingCandidate("quote:B", "quote", 0.1, "", "r1", size_bytes=400)
+    other = WarmingCandidate("quote:C", "quote", 0.4, "", "r2")
     taken, left = choose([big, small, there, other], {"r1": 500, "r2": 100}, 1000, {"ohlcv": 600, "quote": 400})
     assert [one.candidate.key for one in taken] == ["quote:A", "quote:B"]
     assert {one.candidate.key: one.left_out for one in left} == {
@@ -171,7 +171,9 @@ def test_best_hits_per_byte_come_first_and_a_renewal_adds_nothing() -> None:
 
 
 def test_batch_measures_first_and_takes_half_of_the_remaining_budget() -> None:
-    taken = [Choice(Candidate(f"{kind}:{n}", kind, 0.5, ""), 100) for n in range(9) for kind in ("a", "b")]
+    taken = [
+        WarmingChoice(WarmingCandidate(f"{kind}:{n}", kind, 0.5, ""), 100) for n in range(9) for kind in ("a", "b")
+    ]
     assert [one.candidate.key for one in next_round(taken, 10_000, {"a": 100}, 5)] == ["b:0"]
     assert len(next_round(taken, 10_000, {"a": 100, "b": 100}, 5)) == 5
     assert len(next_round(taken, 600, {"a": 100, "b": 100}, 5)) == 3
@@ -186,13 +188,13 @@ def test_budget_holds_and_no_better_key_is_skipped_despite_wrong_estimates() -> 
         truth = {kind: dice.randint(50, 5000) for kind in ("price", "ohlcv", "news", "odd")}
         servers = [f"r{n}" for n in range(dice.randint(1, 4))]
         todo = {
-            key: Candidate(key, dice.choice(list(truth)), dice.random(), "", dice.choice(servers))
+            key: WarmingCandidate(key, dice.choice(list(truth)), dice.random(), "", dice.choice(servers))
             for key in map(str, range(dice.randint(0, 300)))
         }
         capacity = {server: dice.choice([UNLIMITED, dice.randint(0, 200_000)]) for server in servers}
         budget = left = dice.randint(0, 300_000)
         measured: dict[str, list[int]] = {}
-        loaded: list[Candidate] = []
+        loaded: list[WarmingCandidate] = []
         while True:
             taken, others = choose(todo.values(), capacity, left, mean_sizes(measured))
             some = next_round(taken, left, mean_sizes(measured), 20)

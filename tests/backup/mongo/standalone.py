@@ -13,7 +13,7 @@ from pymongo import MongoClient
 
 from tiering.embedded.binaries import find_mongod
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, bare_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop
 
 
 @contextmanager
@@ -22,7 +22,7 @@ def standalone_mongo(home: Path, *options: str) -> Iterator[SecretStr]:
     port = choose_port(set())
     words = [os.environ.get("STANDALONE_MONGOD") or str(find_mongod()), "--port", str(port), "--dbpath", str(home)]
     words += ["--auth", "--bind_ip=127.0.0.1", "--nounixsocket", "--wiredTigerCacheSizeGB=0.25", *options]
-    process = spawn(Command("mongod", words, home / "log", bare_environment(home), home))
+    process = spawn(ServerCommand("mongod", words, home / "log", bare_environment(home), home))
     try:
         with MongoClient[dict[str, object]]("127.0.0.1", port, serverSelectionTimeoutMS=600_000) as anybody:
             anybody.admin.command("createUser", "admin", pwd="of-a-test", roles=["root"])

@@ -28,7 +28,7 @@ from tiering.recovery.plan.drill import choose_points
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
 from tiering.stores.mongo.server.dump import clear
-from tiering.stores.mongo.server.entries import Position
+from tiering.stores.mongo.server.entries import OplogPosition
 
 pytestmark = pytest.mark.slow
 
@@ -44,12 +44,12 @@ def write(url, identity):
     with MongoServer(url) as server:
         server.collection(ORDERS).insert_one({"_id": identity})
         entry = server.oplog().find_one({"ns": ORDERS, "o._id": identity}, sort=[("$natural", -1)])
-    return Position(entry["ts"].time, entry["ts"].inc), entry["wall"].as_datetime().replace(tzinfo=UTC)
+    return OplogPosition(entry["ts"].time, entry["ts"].inc), entry["wall"].as_datetime().replace(tzinfo=UTC)
 
 
 def write_archived(catalogue, url, identity):
     position, wall = write(url, identity)
-    wait_until(lambda: any(Position.parse(span.ends) > position for span in catalogue.logs(MONGODB, "main")))
+    wait_until(lambda: any(OplogPosition.parse(span.ends) > position for span in catalogue.logs(MONGODB, "main")))
     return position, wall
 
 
@@ -133,7 +133,9 @@ def test_copy_with_the_same_incarnation_also_leaves_a_gap(urls, catalogue):
         before = write_archived(catalogue, old_url, "before")
         write_archived(catalogue, old_url, "last archived")
     assert not needs_backup(catalogue, archiver.told[-1])
-    wait_until(lambda: now().timestamp() > Position.parse(archiver.told[-1].through).seconds + 1, "the next second")
+    wait_until(
+        lambda: now().timestamp() > OplogPosition.parse(archiver.told[-1].through).seconds + 1, "the next second"
+    )
     copy(old_url, new_url, [ORDERS, f"{RECOVERY}.incarnation"])
     lost = write(new_url, "not archived")
     with Archiver(catalogue, new_url) as archiver:

@@ -20,15 +20,15 @@ from tiering.backup.mongo.take import backup
 from tiering.backup.mongo.window import read_window
 from tiering.backup.plan.heartbeat import first_beat
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, bare_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop
 from tiering.embedded.state import write_private
 from tiering.model.regions import Role
 from tiering.regions.status import inspect_mongo
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.regions.switchover import drain_members
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.server.connection import MongoServer, position_of
-from tiering.stores.mongo.server.entries import Position
+from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.servers.heartbeat import MongoBeats
 
 pytestmark = pytest.mark.slow
@@ -74,7 +74,7 @@ class ReplicaSet:
         home.mkdir(exist_ok=True)
         words = [self.mongod, "--port", str(port), "--dbpath", home, "--keyFile", self.directory / "key"]
         words += ["--bind_ip=127.0.0.1", "--nounixsocket", "--replSet=regions", "--wiredTigerCacheSizeGB=0.25"]
-        self.processes[port] = spawn(Command("mongod", words, home / "log", bare_environment(home), home))
+        self.processes[port] = spawn(ServerCommand("mongod", words, home / "log", bare_environment(home), home))
         self.until_end.callback(self.kill, port)
 
     def kill(self, port):
@@ -105,7 +105,7 @@ def regions(mongod, tmp_path_factory):
 
 def test_region_reports_the_position_of_its_own_members(regions):
     beat = first_beat("test", datetime(2026, 1, 1, tzinfo=UTC))
-    with regions.behind(regions.ports[2:]), closing(Documents(url_of(regions.ports), NAME)) as documents:
+    with regions.behind(regions.ports[2:]), closing(MongoDatabase(url_of(regions.ports), NAME)) as documents:
         MongoBeats(NAME, documents).append([beat])
         east, west = inspect_mongo(NAME, regions.east), inspect_mongo(NAME, regions.west)
     assert (east.role, east.beats, west.role, west.beats, west.problem) == (Role.PRIMARY, [beat], Role.COPY, [], "")
@@ -132,7 +132,7 @@ def test_backup_ends_after_everything_it_read_while_the_majority_lags(regions, c
             taking = pool.submit(backup, catalogue, url_of(regions.ports), "main", datetime.now(UTC))
             with suppress(TimeoutError):
                 taking.result(3)  # long enough for a backup that does not wait to finish too early
-        assert Position.parse(taking.result().ends) >= written
+        assert OplogPosition.parse(taking.result().ends) >= written
 
 
 def test_oplog_is_read_from_the_primary_regardless_of_read_preference(regions):

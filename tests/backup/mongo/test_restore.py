@@ -19,7 +19,7 @@ from tiering.backup.mongo.take import backup
 from tiering.backup.mongo.window import PART_BYTES
 from tiering.backup.stores.mongo.layout import shapes_to_json
 from tiering.model.backup import BackupState
-from tiering.stores.mongo.server.connection import MongoServer, Shape
+from tiering.stores.mongo.server.connection import CollectionShape, MongoServer
 from tiering.stores.mongo.server.dump import clear
 
 pytestmark = pytest.mark.slow
@@ -71,7 +71,7 @@ def test_data_that_another_server_version_rejects_does_not_fail_the_backup(urls,
     with MongoServer(urls[0]) as source, MongoServer(urls[1]) as target:
         clear(source)
         taken = backup(catalogue, urls[0], "main", datetime.now(UTC))
-        unknown = Shape("unknown", "c", indexes=({"key": {"a": "no such kind"}, "name": "a"},))
+        unknown = CollectionShape("unknown", "c", indexes=({"key": {"a": "no such kind"}, "name": "a"},))
         shapes = catalogue.vault.put("shapes.json", shapes_to_json([unknown]))
         for name, more, state in (("other", facts, BackupState.UPLOADED), ("same", {}, BackupState.FAILED)):
             objects = (shapes, *taken.objects[1:])

@@ -19,7 +19,7 @@ from tiering.backup.mongo.take import backup
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
 from tiering.stores.mongo.server.dump import clear
-from tiering.stores.mongo.server.entries import Position
+from tiering.stores.mongo.server.entries import OplogPosition
 
 pytestmark = pytest.mark.slow
 
@@ -115,10 +115,12 @@ def test_the_oplog_does_not_continue_a_backup_whose_last_writes_the_server_has_l
     backup(catalogue, primary, "main", now())
     with Archiver(catalogue, primary) as archiver:
         insert(catalogue, primary, 1)
-    wait_until(lambda: now().timestamp() > Position.parse(archiver.told[-1].through).seconds + 1, "the next second")
+    wait_until(
+        lambda: now().timestamp() > OplogPosition.parse(archiver.told[-1].through).seconds + 1, "the next second"
+    )
     copy_collections(primary, former, [ORDERS, f"{RECOVERY}.incarnation"])
     write(former, "lost")
-    ends = Position.parse(backup(catalogue, former, "main", now()).ends)
+    ends = OplogPosition.parse(backup(catalogue, former, "main", now()).ends)
     wait_until(lambda: now().timestamp() > ends.seconds + 1, "the next second")
     write(primary, 2)
     with Archiver(catalogue, primary) as archiver:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from tests.growth import calls
 from tiering.backup.plan import wal as recovery
-from tiering.backup.plan.wal import END, Target, TargetKind, WalRange, merge_spans, parse_target
+from tiering.backup.plan.wal import END, RecoveryTarget, TargetKind, WalRange, merge_spans, parse_target
 from tiering.errors import NotFound, PermanentError
 from tiering.model.backup import (
     HAS_ALL_BLOCKS,
@@ -66,16 +66,16 @@ def held(pieces: Sequence[LogRange], timeline: int = 1) -> set[int]:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("latest", Target(TargetKind.LATEST)),
-        ("0/3000028", Target(TargetKind.LSN, None, "0/3000028")),
-        ("a/ff", Target(TargetKind.LSN, None, "A/FF")),
-        ("xid:740", Target(TargetKind.XID, None, "740")),
-        ("name:before release", Target(TargetKind.NAME, None, "before release")),
-        ("2026-11-23T12:00:00Z", Target(TargetKind.TIME, NOON)),
-        ("2026-11-23T13:00:00+01:00", Target(TargetKind.TIME, NOON)),
+        ("latest", RecoveryTarget(TargetKind.LATEST)),
+        ("0/3000028", RecoveryTarget(TargetKind.LSN, None, "0/3000028")),
+        ("a/ff", RecoveryTarget(TargetKind.LSN, None, "A/FF")),
+        ("xid:740", RecoveryTarget(TargetKind.XID, None, "740")),
+        ("name:before release", RecoveryTarget(TargetKind.NAME, None, "before release")),
+        ("2026-11-23T12:00:00Z", RecoveryTarget(TargetKind.TIME, NOON)),
+        ("2026-11-23T13:00:00+01:00", RecoveryTarget(TargetKind.TIME, NOON)),
     ],
 )
-def test_target_is_parsed(text: str, expected: Target) -> None:
+def test_target_is_parsed(text: str, expected: RecoveryTarget) -> None:
     assert parse_target(text) == expected
 
 
@@ -168,9 +168,9 @@ def test_new_timeline_is_streamed_from_the_start_of_its_first_segment() -> None:
 
 
 def test_latest_is_refused_after_a_gap() -> None:
-    recovery.refuse_holes((), Target(TargetKind.LATEST))
+    recovery.refuse_holes((), RecoveryTarget(TargetKind.LATEST))
     with pytest.raises(NotFound, match=r"gap from 0/10 to 0/18.*up to the gap.*`0/10`"):
-        recovery.refuse_holes((WalRange(1, 0x10, 0x18),), Target(TargetKind.LATEST))
+        recovery.refuse_holes((WalRange(1, 0x10, 0x18),), RecoveryTarget(TargetKind.LATEST))
 
 
 # -- bases -----------------------------------------------------------------------------------------------------------
@@ -201,17 +201,19 @@ def test_usable_bases_are_complete_not_failed_and_on_the_path() -> None:
 
 def test_backup_that_ends_after_the_target_is_excluded() -> None:
     bases = [entry("late", 8, 9, hours=2).backup, entry("early", 0, 4).backup]
-    chosen = recovery.bases_before(bases, Target(TargetKind.TIME, NOON + timedelta(hours=1)))
+    chosen = recovery.bases_before(bases, RecoveryTarget(TargetKind.TIME, NOON + timedelta(hours=1)))
     assert [one.backup_id for one in chosen] == ["early"]
-    assert recovery.bases_before(bases, Target(TargetKind.LATEST)) == bases
+    assert recovery.bases_before(bases, RecoveryTarget(TargetKind.LATEST)) == bases
 
 
 def test_refusals_report_what_is_recoverable() -> None:
-    time = Target(TargetKind.TIME, NOON)
+    time = RecoveryTarget(TargetKind.TIME, NOON)
     assert "tiering backup postgresql" in str(recovery.refuse_early([], time))
     base = entry("a", 0, 4, hours=1).backup
     assert "before the oldest backup a, which ends at 0/4" in str(recovery.refuse_early([base], time))
-    assert "not in the WAL that was archived" in str(recovery.refuse_early([base], Target(TargetKind.XID, None, "7")))
+    assert "not in the WAL that was archived" in str(
+        recovery.refuse_early([base], RecoveryTarget(TargetKind.XID, None, "7"))
+    )
     late = str(recovery.refuse_late(time, 0x40, NOON))
     assert "ends at 0/40" in late
     assert "2026-11-23 12:00:00" in late

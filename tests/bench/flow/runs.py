@@ -73,7 +73,7 @@ def install_history(stores: Stores, *, is_small: bool) -> None:
     now = datetime.now(UTC)
     demo_data.install(stores, now)
     if is_small:
-        history.seed(stores, now, history.Scale(symbols=3, days=1))
+        history.seed(stores, now, history.SeedScale(symbols=3, days=1))
     else:
         demo_data.seed(stores, now)
 

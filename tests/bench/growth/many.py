@@ -16,7 +16,7 @@ from tests.bench.moves import bars
 from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, OWNER, opened
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.plan.steps import Step, group_moves
+from tiering.lifecycle.plan.steps import MoveStep, group_moves
 from tiering.lifecycle.steps import run_step
 from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset, State, Transition, Unit
@@ -110,7 +110,7 @@ def move_all(ground: Ground, stores: Stores, dataset: Dataset, transition: Trans
     ids = dict(zip(plan.moves, lifecycle.begin_moves(stores, plan), strict=True))
 
     def take(move_ids: list[int]) -> None:
-        for step in Step:
+        for step in MoveStep:
             run_step(stores, step, move_ids, NOW, OWNER, print)
 
     with ThreadPoolExecutor(LANES) as pool:

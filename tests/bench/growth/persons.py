@@ -11,7 +11,7 @@ from tests.bench.rows import WITH_MONGO, Group, Row
 from tests.erasure.erase_world import PERSON, open_people
 from tests.lifecycle.world import NOW, days_ago
 from tiering.erasure.api import erase
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.query.api import query
 
 COLD_DAYS = 3
@@ -40,7 +40,7 @@ def measure(ground: Ground, users: int) -> tuple[float, float]:
             assert query(people.stores, JOIN)["n"][0].as_py() == users * (COLD_DAYS + 1)
 
         def erase_one() -> None:
-            assert erase(people.stores, Person(PERSON), "bench", "bench", NOW)["complete"]
+            assert erase(people.stores, DataSubject(PERSON), "bench", "bench", NOW)["complete"]
 
         join()  # what is done once for all
         seconds = cost(ground, join), cost(ground, erase_one)

@@ -11,7 +11,7 @@ from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.erasure.erase_world import PERSON, People, open_people
 from tests.lifecycle.world import NOW, days_ago
 from tiering.erasure.api import erase
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.model import Tier
 
 NAME = "bench_erase"
@@ -30,7 +30,7 @@ def erase_user(ground: Ground) -> Iterator[Row]:
         ground.settle()
         ground.say("erasing one of them")
         began = time.perf_counter()
-        certificate = erase(people.stores, Person(PERSON), "bench", "bench", NOW)
+        certificate = erase(people.stores, DataSubject(PERSON), "bench", "bench", NOW)
         took = time.perf_counter() - began
         assert certificate["complete"], certificate["proof"]["hits"]
         objects = certificate["proof"]["objects"]

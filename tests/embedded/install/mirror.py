@@ -12,7 +12,7 @@ import tarfile
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from tiering.embedded.install.lock import Lock, Package, current_platform
+from tiering.embedded.install.lock import LockedPackage, PackageLock, current_platform
 
 PLACEHOLDER = "/opt/" + "placeholder" * 20
 VERSION_LINES = {
@@ -70,8 +70,10 @@ class Mirror(ThreadingHTTPServer):
         return file
 
     def lock(self):
-        found = [Package(file, i["sha256"], i["size"], i["license"]) for file, (i, _) in sorted(self.packages.items())]
-        return Lock(current_platform(), "", tuple(found))
+        found = [
+            LockedPackage(file, i["sha256"], i["size"], i["license"]) for file, (i, _) in sorted(self.packages.items())
+        ]
+        return PackageLock(current_platform(), "", tuple(found))
 
     def offsets(self, file):
         return [offset for name, offset in self.requests if name == file]

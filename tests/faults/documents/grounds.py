@@ -32,8 +32,8 @@ from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.documents import merge as document_merge
-from tiering.lifecycle.plan.steps import Step
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.plan.steps import MoveStep
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, Policies, State, Tier, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
@@ -215,11 +215,11 @@ class DocumentsGround:
         job = replace(self._merge_of(dice.choice((Tier.WARM, Tier.COLD)), dice), moves_max=1, owner="unsettled")
         mover.finish(self.stores, self.dataset, job)
         for move_id in mover.due(self.stores, self.dataset, job):
-            for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+            for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY):
                 lifecycle.run_moves(self.stores, [move_id], NOW, job.owner, [step])
             with self.stores.ledger.lease(move_id, job.owner) as record:
                 if record.state is State.VERIFIED:
-                    document_merge.commit(Work(self.stores, self.dataset, record, NOW, job.owner))
+                    document_merge.commit(MoveContext(self.stores, self.dataset, record, NOW, job.owner))
         self._let_go()
 
     def _end_transactions(self) -> None:

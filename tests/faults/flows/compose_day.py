@@ -28,7 +28,7 @@ from tests.infra.compose_site import Site
 from tests.interrupts import run_interruptible
 from tests.together.installation import SHIPPED
 from tests.wait import wait_until
-from tiering.prefect_api import Server
+from tiering.prefect_api import PrefectServer
 
 MONDAY = SUNDAY + timedelta(days=1)
 BACKUPS = {
@@ -45,7 +45,7 @@ class Day:
     """One Compose project and its Prefect server. `problems` collects what must not happen."""
 
     def __init__(self, compose: Compose) -> None:
-        self.compose, self.site, self.api = compose, Site(compose), Server(compose.env)
+        self.compose, self.site, self.api = compose, Site(compose), PrefectServer(compose.env)
         self.problems: list[str] = []
         self.runs: Counter[str] = Counter()
 

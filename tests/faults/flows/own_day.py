@@ -37,8 +37,8 @@ from tests.together.installation import Installation
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, spawn, stop
-from tiering.prefect_api import Server
+from tiering.embedded.processes import ServerCommand, spawn, stop
+from tiering.prefect_api import PrefectServer
 
 POLICY = """\
 telemetry: {hot_to_warm: 7d, compression: 9d, warm_to_cold: 6mo, retention: 5y}
@@ -109,7 +109,7 @@ class Day:
     def background(self, name: str, *arguments: str) -> Iterator[None]:
         command, log = [sys.executable, "-m", *arguments], self.project / f"{name}.log"
         environment = self.shared.environment(PREFECT_WORKER_QUERY_SECONDS="1")
-        process = spawn(Command(name, command, log, environment, self.project))
+        process = spawn(ServerCommand(name, command, log, environment, self.project))
         try:
             yield
         finally:
@@ -197,7 +197,7 @@ def run_day(directory: Path, seed: int, is_sample: bool) -> Day:
     settings = {"PREFECT_SERVER_API_AUTH_STRING": LOGIN, "PREFECT_SERVER_SERVICES_SCHEDULER_ENABLED": "false"}
     with Stack(directory / "theirs", services={"postgres"}) as stack, serve(stack, **settings) as served:
         client = served.client | {"PREFECT_API_AUTH_STRING": LOGIN}
-        with contextlib.closing(Server(client)) as api:
+        with contextlib.closing(PrefectServer(client)) as api:
             day = Day(project, Shared(api, client, add_other_project(api)))
             before = day.shared.snapshot()
             try:

@@ -25,7 +25,7 @@ from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName, encode_position
 from tiering.model.recovery import Incident
 from tiering.recovery import api, baseline
-from tiering.recovery.run import Kit
+from tiering.recovery.run import DrillKit
 from tiering.settings import RecoverySettings
 from tiering.stores.postgres.connection import execute
 from tiering.stores.servers.heartbeat import MongoBeats
@@ -47,9 +47,9 @@ class Planting:
     world: DrillWorld
     settings: RecoverySettings
     undo: ExitStack
-    kit: Callable[[Kit], Kit]
+    kit: Callable[[DrillKit], DrillKit]
     run: dict[str, Any]
-    prepared: Kit | None = None
+    prepared: DrillKit | None = None
 
     def keys(self, prefix: str) -> list[str]:
         """List objects of the copy."""
@@ -217,7 +217,7 @@ def shipping_stopped(p: Planting) -> None:
 
 
 def slow_restore(p: Planting) -> None:
-    def hurry(kit: Kit) -> Kit:
+    def hurry(kit: DrillKit) -> DrillKit:
         tiers = tuple(replace(one, rto=timedelta(seconds=61)) if one.tier == 1 else one for one in kit.objectives.tiers)
         return replace(kit, objectives=replace(kit.objectives, tiers=tiers))
 

@@ -28,7 +28,7 @@ from tiering.embedded import Stack
 from tiering.model.backup import Backup
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.dump import clear
-from tiering.stores.mongo.server.entries import Position
+from tiering.stores.mongo.server.entries import OplogPosition
 
 Client = MongoClient[dict[str, Any]]
 
@@ -37,8 +37,8 @@ Client = MongoClient[dict[str, Any]]
 class Moment:
     """A change: its entries' first and last position, and what the server had before and after."""
 
-    first: Position
-    last: Position
+    first: OplogPosition
+    last: OplogPosition
     before: State
     after: State
 
@@ -59,8 +59,8 @@ class Archiver:
     catalogue: Catalogue
     url: SecretStr
     source: str = "main"
-    told: list[oplog.Archived] = field(default_factory=list)
-    gaps: list[oplog.Gap] = field(default_factory=list)
+    told: list[oplog.OplogProgress] = field(default_factory=list)
+    gaps: list[oplog.OplogGap] = field(default_factory=list)
     troubles: list[str] = field(default_factory=list)
 
     def __enter__(self) -> Archiver:
@@ -73,9 +73,9 @@ class Archiver:
         self._stop.set()
         self._thread.join(60)
 
-    def has(self, position: Position) -> bool:
+    def has(self, position: OplogPosition) -> bool:
         """Say whether the archive has everything up to a position."""
-        return bool(self.told) and max(Position.parse(one.through) for one in self.told) > position
+        return bool(self.told) and max(OplogPosition.parse(one.through) for one in self.told) > position
 
     def _run(self) -> None:
         oplog.stream(
@@ -122,15 +122,15 @@ def record(catalogue: Catalogue, stack: Stack, seed: int, changes: int) -> tuple
     return backups[-1], moments
 
 
-def _newest(client: Client) -> Position:
+def _newest(client: Client) -> OplogPosition:
     found = next(client["local"]["oplog.rs"].find().sort("$natural", -1).limit(1))["ts"]
-    return Position(found.time, found.inc)
+    return OplogPosition(found.time, found.inc)
 
 
-def _moments(client: Client, since: Position, before: State, after: State) -> list[Moment]:
+def _moments(client: Client, since: OplogPosition, before: State, after: State) -> list[Moment]:
     """Find the entries of the last change in the server's own oplog."""
     newer = {"ts": {"$gt": Timestamp(since.seconds, since.increment)}, "op": {"$ne": "n"}}
-    found = [Position(e["ts"].time, e["ts"].inc) for e in client["local"]["oplog.rs"].find(newer, {"ts": 1})]
+    found = [OplogPosition(e["ts"].time, e["ts"].inc) for e in client["local"]["oplog.rs"].find(newer, {"ts": 1})]
     return [Moment(min(found), max(found), before, after)] if found else []
 
 
@@ -155,10 +155,12 @@ def check(
 def _bring_forward(
     catalogue: Catalogue, backup: Backup, chosen: list[Moment], url: SecretStr, client: Client, outcome: Outcome
 ) -> None:
-    plan = restore_mongo.prepare(catalogue, restore_mongo.Target(position=chosen[-1].last), "main", backup.backup_id)
+    plan = restore_mongo.prepare(
+        catalogue, restore_mongo.OplogTarget(position=chosen[-1].last), "main", backup.backup_id
+    )
     with MongoServer(url) as server:
         clear(server)
-        replay = mongo_replay.Replay(server)
+        replay = mongo_replay.OplogReplay(server)
         restore_mongo.load_backup(catalogue, backup, replay, lambda *_: None)
         waiting = [entry for entries in restore_mongo.read_log(catalogue, plan) for entry in entries]
         for moment in chosen:
@@ -179,7 +181,7 @@ def _with_documents(state: State) -> State:
     return {namespace: content for namespace, content in state.items() if content[0]}
 
 
-def _other_indexes(expected: State, replay: mongo_replay.Replay) -> list[str]:
+def _other_indexes(expected: State, replay: mongo_replay.OplogReplay) -> list[str]:
     wrong = []
     for namespace, (_, indexes) in expected.items():
         content = replay.contents.get(namespace)

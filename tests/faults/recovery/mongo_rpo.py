@@ -101,7 +101,7 @@ def _round(catalogue: Catalogue, directory: Path, source: str, seconds: float, l
             stack.kill("mongo")
             thread.join()
     shutil.rmtree(directory)
-    plan = restore_mongo.prepare(catalogue, restore_mongo.Target(), source)
+    plan = restore_mongo.prepare(catalogue, restore_mongo.OplogTarget(), source)
     found = touched(raw for entries in restore_mongo.read_log(catalogue, plan) for _, raw in entries)
     kept = {int.from_bytes(identity[1:], "little") for namespace, identity in found if namespace == NAMESPACE}
     lost = [at for number, at in writer.acknowledged.items() if number not in kept and at < killed]

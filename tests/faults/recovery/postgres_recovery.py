@@ -33,7 +33,7 @@ from tests.faults.rows import OUT, merge
 from tests.stores.objects.directory import DirectoryObjects
 from tests.wait import wait_until
 from tiering import errors
-from tiering.backup.plan.wal import Target, TargetKind, parse_target
+from tiering.backup.plan.wal import RecoveryTarget, TargetKind, parse_target
 from tiering.backup.postgres.clusters import scan_of
 from tiering.backup.postgres.restore import ResolvedTarget, RestoredDirectory, resolve
 from tiering.backup.stores.postgres.wal import WalServer
@@ -49,7 +49,7 @@ WRITERS = 4
 # Mostly longer than the RPO targets, so that a server that archived nothing fails them.
 LOAD_SECONDS = 1.0, 7.0
 RPO_P99_MAX, RPO_MAX = 1.0, 5.0
-LATEST = Target(TargetKind.LATEST)
+LATEST = RecoveryTarget(TargetKind.LATEST)
 
 
 def main() -> int:
@@ -118,13 +118,13 @@ class Exactness:
     wrong: list[str] = field(default_factory=list)
 
 
-def check_moments(world: PgWorld, chosen: list[tuple[Target, int]], outcome: Exactness) -> None:
+def check_moments(world: PgWorld, chosen: list[tuple[RecoveryTarget, int]], outcome: Exactness) -> None:
     """Recover to each target on its own server, and compare its rows.
 
     Every target is resolved as a restore resolves it. Those on the same backups share one whole restore, of the last
     of them, which has all the WAL that the others need: each recovers a copy of that directory to its own end.
     """
-    together: dict[str, list[tuple[ResolvedTarget, Target, int]]] = {}
+    together: dict[str, list[tuple[ResolvedTarget, RecoveryTarget, int]]] = {}
     for target, last in chosen:
         try:
             with world.scratch.directory() as near, scan_of(world.catalogue, SOURCE, world.tools, near) as scan:
@@ -187,7 +187,7 @@ def make_noise(world: PgWorld, stop: threading.Event) -> None:
 
 def choose_moment(
     choice: random.Random, entries: list[Entry], first: int, names: dict[str, int]
-) -> tuple[str, Target, int]:
+) -> tuple[str, RecoveryTarget, int]:
     """Choose a recovery target, and return it with the last row that it includes."""
     row = choice.randrange(first + 1, len(entries) - 1)
     entry, following = entries[row], entries[row + 1]

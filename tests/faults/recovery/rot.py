@@ -32,7 +32,7 @@ from tests.faults.rows import OUT, merge
 from tiering import errors
 from tiering.backup.lake import restore as restore_lake
 from tiering.backup.mongo import restore as restore_mongo
-from tiering.backup.plan.wal import Target, TargetKind
+from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.redis import restore as restore_redis
 from tiering.embedded import Stack
 from tiering.embedded.processes import find_descendants
@@ -291,7 +291,7 @@ def _wholes(world: RotWorld, starts: Starts, until_end: ExitStack) -> list[Whole
 def _postgres(world: RotWorld, starts: Starts) -> None:
     pg = PgWorld(world.stack, world.catalogue(), CountedPostgres(starts))
     # Choosing the timeline would read WAL that the restore does not need, where a flipped bit rightly does no harm.
-    rows = pg.rows_at(Target(TargetKind.LATEST, timeline=max(world._timelines())))
+    rows = pg.rows_at(RecoveryTarget(TargetKind.LATEST, timeline=max(world._timelines())))
     assert rows, "the journal has rows"
 
 

@@ -31,7 +31,7 @@ from tests.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files
-from tiering.backup.files.take import Sources
+from tiering.backup.files.take import SnapshotSources
 from tiering.backup.lake import restore as restore_lake
 from tiering.backup.lake import take as backup_lake
 from tiering.backup.mongo import restore as restore_mongo
@@ -55,7 +55,7 @@ from tiering.recovery import baseline, evidence
 from tiering.stores.objects.s3 import S3Objects
 
 KEY = SecretStr(b64encode(bytes(range(32))).decode())
-SIGNER = evidence.Signer.of(bytes(range(32)))
+SIGNER = evidence.EvidenceSigner.of(bytes(range(32)))
 RECORDS = "catalogue: "
 KEYS, DOCUMENTS, FILES = 300, 400, 12
 
@@ -172,7 +172,7 @@ class RotWorld:
         restore_postgres.verify_backup(self.catalogue(), backup)
 
     def _mongo(self, backup: Backup) -> None:
-        restore_mongo.prepare(self.catalogue(), restore_mongo.Target(), backup.source, backup.backup_id)
+        restore_mongo.prepare(self.catalogue(), restore_mongo.OplogTarget(), backup.source, backup.backup_id)
 
     def _redis(self, backup: Backup) -> None:
         with suppress(Started), restore_redis.load(self.catalogue(), backup, _started, MEMORY):
@@ -299,8 +299,8 @@ def _fill_files(world: RotWorld, directory: Path, choice: random.Random) -> None
         (tree / f"{number}.png").write_bytes(choice.randbytes(choice.randrange(200_000)))
     texts = {"policies.yaml": b"policies: {}\n" * 50, "server.conf": b"port = 5432\n"}
     for store, sources in (
-        (StoreName.APPLICATION_DATA, Sources({"charts": tree})),
-        (StoreName.CONFIGURATION, Sources(texts=texts)),
+        (StoreName.APPLICATION_DATA, SnapshotSources({"charts": tree})),
+        (StoreName.CONFIGURATION, SnapshotSources(texts=texts)),
     ):
         backup = backup_files.backup(world.catalogue(), store, sources, datetime.now(UTC))
         assert backup is not None
@@ -328,7 +328,7 @@ def _fill_records(world: RotWorld) -> None:
             catalogue.mark(backup, state, datetime.now(UTC), {"bytes": backup.size_bytes}, "of the past")
     world.taken_at = datetime.now(UTC)
     baseline.keep(
-        vault, baseline.Baseline(world.taken_at, {"hot_pg": "trading"}, {"postgresql/trading": {"table a": "b"}})
+        vault, baseline.PrimaryBaseline(world.taken_at, {"hot_pg": "trading"}, {"postgresql/trading": {"table a": "b"}})
     )
     for number in range(2):
         evidence.keep(vault, SIGNER, f"drill-{number}", {"passed": True, "rto_s": 41.2}, None)

@@ -30,12 +30,12 @@ from tests.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files
-from tiering.backup.files.take import Sources
+from tiering.backup.files.take import SnapshotSources
 from tiering.backup.lake import restore as restore_lake
 from tiering.backup.lake import take as backup_lake
 from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
-from tiering.backup.plan.wal import Target, TargetKind
+from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.postgres import restore as restore_postgres
 from tiering.backup.postgres import take as backup_postgres
 from tiering.backup.postgres.restore import check_reached
@@ -48,7 +48,7 @@ from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.model.backup import Backup, BackupKind, StoreName
-from tiering.stores.mongo.server.entries import Position
+from tiering.stores.mongo.server.entries import OplogPosition
 
 ROWS = 50
 Contents = dict[str, object]
@@ -93,10 +93,10 @@ class PostgresSubject(Subject):
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
         timeline = int(str(backup.facts["timeline"]))
-        target = Target(TargetKind.LSN, None, backup.ends, inclusive=False, timeline=timeline)
+        target = RecoveryTarget(TargetKind.LSN, None, backup.ends, inclusive=False, timeline=timeline)
         return self.bring(catalogue, target, backup.backup_id, near)
 
-    def bring(self, catalogue: Catalogue, target: Target, backup_id: str | None, near: Path | None) -> Contents:
+    def bring(self, catalogue: Catalogue, target: RecoveryTarget, backup_id: str | None, near: Path | None) -> Contents:
         """Restore to a target and read the journal."""
         scratch = LocalScratchPostgres(near or MEMORY)
         with scratch.directory() as private:
@@ -113,7 +113,7 @@ class PostgresLogSubject(PostgresSubject):
     """A full backup and the WAL after it, restored to the end of the WAL."""
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
-        return self.bring(catalogue, Target(TargetKind.LATEST), backup.backup_id, near)
+        return self.bring(catalogue, RecoveryTarget(TargetKind.LATEST), backup.backup_id, near)
 
     def needed(self, catalogue: Catalogue, backup: Backup) -> list[str]:
         # Leave out the last one: an archive without it just ends earlier, as if it had never been written.
@@ -151,7 +151,7 @@ class MongoLogSubject(MongoSubject):
 
     def needed(self, catalogue: Catalogue, backup: Backup) -> list[str]:
         logs = catalogue.logs(StoreName.MONGODB, SOURCE, backup.incarnation)
-        later = [one for one in logs if Position.parse(one.ends) > Position.parse(backup.ends).following]
+        later = [one for one in logs if OplogPosition.parse(one.ends) > OplogPosition.parse(backup.ends).following]
         return [one.stored.name for one in later][:-1]
 
 
@@ -174,7 +174,7 @@ class FilesSubject(Subject):
     """A directory of application data."""
 
     def backup(self, catalogue: Catalogue, now: datetime) -> Backup:
-        found = backup_files.backup(catalogue, StoreName.APPLICATION_DATA, Sources({"": self.place}), now)
+        found = backup_files.backup(catalogue, StoreName.APPLICATION_DATA, SnapshotSources({"": self.place}), now)
         assert found is not None
         return found
 

@@ -41,11 +41,11 @@ from tiering.backup.stores.postgres.programs import PgTools
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.processes import find_descendants, spawn
-from tiering.embedded.regions.link import Link
+from tiering.embedded.regions.link import RegionLink
 from tiering.regions.config import read_regions
 from tiering.regions.embedded import require_primary
 from tiering.regions.failover import open_failover, switch
-from tiering.regions.guard import Guard, GuardConfig, Watchdog
+from tiering.regions.guard import FencingWatchdog, GuardConfig, LeaseGuard
 from tiering.regions.loss import count_lost
 from tiering.regions.status import open_probes, poll_regions
 from tiering.regions.stores.fence import PostgresFence
@@ -62,7 +62,7 @@ def be_guard(env: Path, region: str, ports: dict[str, int], has_looked) -> None:
         regions.places[name] = regions.places[name].model_copy(update={"s3_url": f"http://127.0.0.1:{ports[name]}"})
     fences = [PostgresFence("postgresql/main", regions.places[region].hot_pg_url)]
     ground = GuardConfig(region, region == EAST, regions.lease(), fences, lambda _: None, RENEW_EVERY, FENCE_AFTER)
-    guard = Guard(ground, Watchdog(ground).set_deadline)
+    guard = LeaseGuard(ground, FencingWatchdog(ground).set_deadline)
     while guard.state != "primary":
         guard.check()
     has_looked.send(True)
@@ -91,7 +91,7 @@ class Campaign:
         # Below the regions: it is stopped with them.
         outside = Stack(pair.stacks[EAST].directory / "regions" / "outside", ()).state
         buckets = {name: urlsplit(place.s3_url).port for name, place in read_regions(pair.settings).places.items()}
-        self.way_out = Link(outside, {name: lambda port=port: port for name, port in buckets.items()})
+        self.way_out = RegionLink(outside, {name: lambda port=port: port for name, port in buckets.items()})
         self.way_out.prepare()
         outside.record_process("line", spawn(self.way_out.commands()[0]))
         wait_until(self.way_out.is_ready)

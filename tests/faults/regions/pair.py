@@ -20,7 +20,7 @@ from redis.exceptions import RedisClusterException, RedisError
 from tests.regions.world import EAST, POLICY, RULES, STORES, WEST
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.regions.link import Link
+from tiering.embedded.regions.link import RegionLink
 from tiering.embedded.stack import REGIONS, SERVICES
 from tiering.model.regions import Role
 from tiering.policy.parser import parse_policies
@@ -64,7 +64,7 @@ class Pair:
 
     def _await_copies(self) -> None:
         self.settings = load_settings(self.env)
-        self.line = Link(self.stacks[self.follower].state, {})
+        self.line = RegionLink(self.stacks[self.follower].state, {})
         self.line.change(delay_ms=DELAY_MS, is_cut=False)
 
         def can_take_over() -> bool:

@@ -27,7 +27,7 @@ from tiering.monitor.plan.notices import Notification
 from tiering.regions.candidate import open_candidate
 from tiering.regions.config import read_region_policy
 from tiering.regions.failover import exclude_other_runs, open_failover
-from tiering.regions.journal import Journal
+from tiering.regions.journal import FailoverJournal
 from tiering.settings import Settings, load_settings
 
 pytestmark = pytest.mark.slow
@@ -118,7 +118,7 @@ def test_failover_needs_no_prefect_server_after_the_approval(
             state = answered(run, lambda phrase: phrase)
             assert not witness_link.before
     assert state.is_completed(), state.message
-    assert Journal(watched.lease.witness, 1).read("told")
+    assert FailoverJournal(watched.lease.witness, 1).read("told")
 
 
 class Killed(BaseException):

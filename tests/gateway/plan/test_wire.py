@@ -18,7 +18,7 @@ NAMES, INT32 = st.text("ab$.业", max_size=4), st.integers(-(2**31), 2**31 - 1)
 DOCUMENTS = st.dictionaries(NAMES, INT32 | st.binary(max_size=8), max_size=3).map(bson.encode)
 SEQUENCES = st.dictionaries(NAMES, st.lists(DOCUMENTS, max_size=3).map(b"".join), max_size=2)
 FLAGS = st.sampled_from([0, wire.MORE_TO_COME, 1 << 16])
-MESSAGES = st.builds(wire.Message, INT32, INT32, st.just(wire.OP_MSG), FLAGS, st.just(b""), DOCUMENTS, SEQUENCES)
+MESSAGES = st.builds(wire.WireMessage, INT32, INT32, st.just(wire.OP_MSG), FLAGS, st.just(b""), DOCUMENTS, SEQUENCES)
 
 
 def sized(rest: bytes) -> bytes:
@@ -26,7 +26,7 @@ def sized(rest: bytes) -> bytes:
 
 
 @given(MESSAGES)
-def test_a_message_is_read_back_in_any_order_of_sections_and_with_a_checksum(message: wire.Message) -> None:
+def test_a_message_is_read_back_in_any_order_of_sections_and_with_a_checksum(message: wire.WireMessage) -> None:
     data = wire.build(message)
     head, body, rest = data[:20], data[20 : 21 + len(message.body)], data[21 + len(message.body) :]
     assert wire.parse(data) == wire.parse(head + rest + body) == message
@@ -44,7 +44,7 @@ def test_damaged_messages_are_refused_or_analysed() -> None:
 def test_an_ambiguous_command_reaches_everything() -> None:
     def reach(*parts: dict[str, object], **sequences: bytes) -> object:
         body = sized(b"".join(bson.encode(part)[4:-1] for part in (*parts, {"$db": "d"})) + b"\0")
-        return reach_of(codec.command_of(wire.Message(0, 0, wire.OP_MSG, 0, b"", body, sequences)), CATALOG)
+        return reach_of(codec.command_of(wire.WireMessage(0, 0, wire.OP_MSG, 0, b"", body, sequences)), CATALOG)
 
     hot = {"find": "c", "filter": {"t": "2024"}}
     assert reach(hot) == reach({"insert": "other"}, documents=b"junk") == {}

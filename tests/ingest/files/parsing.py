@@ -10,13 +10,13 @@ from typing import Any
 from tests.builders import dataset
 from tiering.ingest.files.api import prepare_all
 from tiering.ingest.files.plan.columns import ColumnOptions
-from tiering.ingest.files.plan.values import Notation, Problems, parse_notation
+from tiering.ingest.files.plan.values import Notation, ParseProblems, parse_notation
 from tiering.ingest.files.plan.zones import require_zone
-from tiering.ingest.files.reading import Target
+from tiering.ingest.files.reading import LoadTarget
 from tiering.suite_files import load_suite
 
 PRICES = ("open", "high", "low", "close")
-TARGET = Target(
+TARGET = LoadTarget(
     "market_bars",
     "ts",
     (
@@ -45,7 +45,7 @@ def read(path: Path, *options: str, **more: Any) -> list[dict[str, Any]]:
     return [
         {name: typed(name, text) for name, text in row.items() if name != "line_number"}
         for table in tables
-        for batch in table.reader.batches(Problems())
+        for batch in table.reader.batches(ParseProblems())
         for row in batch.to_pylist()
     ]
 

@@ -14,7 +14,7 @@ from tests.ingest.files.parsing import prepared, read
 from tests.seeds import choose_seed
 from tiering import errors
 from tiering.ingest.files.plan.units import parse_unit
-from tiering.ingest.files.plan.values import NOISE, Notation, Problems, read_numbers
+from tiering.ingest.files.plan.values import NOISE, Notation, ParseProblems, read_numbers
 
 CN = ("symbol=600999", "market=CN", "timeframe=1d", "source=x")
 US = ("symbol=A", "market=US", "timeframe=1d", "source=x")
@@ -39,7 +39,7 @@ def write(tmp_path):
 
 
 def parsed(texts, pg_type="numeric(18,8)"):
-    problems = Problems()
+    problems = ParseProblems()
     found = read_numbers(pa.array(texts), pa.array(range(len(texts))), "x", pg_type, Notation("."), 1, problems)
     return [text and Decimal(text) for text in found.to_pylist()], problems
 

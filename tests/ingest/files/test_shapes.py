@@ -21,7 +21,7 @@ from tiering.ingest.files.api import prepare
 from tiering.ingest.files.formats import open_sheets
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation
-from tiering.ingest.files.reading import Target
+from tiering.ingest.files.reading import LoadTarget
 
 US = ("symbol=A", "market=US", "timeframe=1d", "source=x")
 NAMES = ("date", *PRICES, "volume")
@@ -223,7 +223,7 @@ def test_other_datasets_take_spaced_names_units_and_nested_values(tmp_path):
     (tmp_path / "a.json").write_text(json.dumps([row, row]) + json.dumps([row]))
     pq.write_table(pa.Table.from_pylist([row | {"raw": {"n": 14}}]), tmp_path / "b.parquet")
     for name, raws in (("a.json", [row["raw"]] * 3), ("b.parquet", [{"n": 14}])):
-        (table,) = prepare(tmp_path / name, Target("statements", "ts", columns), ColumnOptions({}), Notation())
+        (table,) = prepare(tmp_path / name, LoadTarget("statements", "ts", columns), ColumnOptions({}), Notation())
         found = [
             (one["line_number"], Decimal(one["net_income"]), json.loads(one["raw"])) for one in table.summary.preview
         ]

@@ -15,7 +15,7 @@ from tests.ingest.platform.platform_database import PASSWORD, Expected, Platform
 from tests.lifecycle.world import POLICIES
 from tiering.ingest.platform.api import make_ready
 from tiering.ingest.platform.documents import ASIDE
-from tiering.ingest.platform.stores.mongo import HOME, Platform
+from tiering.ingest.platform.stores.mongo import HOME, PlatformServer
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -26,7 +26,7 @@ from tiering.stores.postgres.connection import fetch
 @dataclass
 class Adoption:
     stores: Stores
-    platform: Platform
+    platform: PlatformServer
     database: PlatformDatabase
     expected: Expected
     settings: Settings
@@ -58,7 +58,7 @@ def open_adoption(fresh_settings: Settings) -> Iterator[Adoption]:
         database = PlatformDatabase(client, other)
         expected = database.fill()
         make_ready(stores)
-        platform = Platform(url, [other])
+        platform = PlatformServer(url, [other])
         yield Adoption(stores, platform, database, expected, fresh_settings, other, client)
         platform.close()
         for name in (HOME, other):

@@ -21,7 +21,7 @@ from tiering.ingest.platform import api as ops
 from tiering.ingest.platform import documents, reading
 from tiering.ingest.platform.plan.routes import UNKNOWN
 from tiering.ingest.platform.reading import estimate_copy
-from tiering.ingest.platform.stores.mongo import Platform
+from tiering.ingest.platform.stores.mongo import PlatformServer
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.policy.parser import parse_policies
@@ -72,7 +72,7 @@ def test_copy_converts_every_collection_exactly_once(adoption: Adoption) -> None
 
 def _copy(settings: Settings, other: str) -> None:
     with open_stores(settings, parse_policies(POLICIES.read_text(), str(POLICIES))) as stores:
-        ops.copy(stores, Platform(settings.hot_mongo_url, [other]), quiet)
+        ops.copy(stores, PlatformServer(settings.hot_mongo_url, [other]), quiet)
 
 
 @pytest.mark.slow

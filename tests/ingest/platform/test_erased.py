@@ -9,7 +9,7 @@ import pytest
 from tests.ingest.platform.adoption import Adoption, quiet
 from tests.ingest.platform.platform_database import LATE
 from tiering.erasure.api import erase, plan_erasure
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.ingest.platform import api as ops
 
 pytestmark = pytest.mark.slow
@@ -19,10 +19,10 @@ ERASED_AT = LATE + timedelta(days=10)
 
 def test_copy_follow_and_verify_skip_erased_people(adoption: Adoption) -> None:
     stores, platform = adoption.stores, adoption.platform
-    trader, author = Person(adoption.database.trader), Person("u1")
+    trader, author = DataSubject(adoption.database.trader), DataSubject("u1")
     ops.follow_once(stores, platform, quiet)
 
-    def datasets_with(person: Person) -> set[str]:
+    def datasets_with(person: DataSubject) -> set[str]:
         return {item.dataset for item in plan_erasure(stores, person).found}
 
     assert datasets_with(trader) >= {"user_configurations", "positions", "user_activity"}

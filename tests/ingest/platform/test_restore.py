@@ -21,10 +21,10 @@ from tests.originals.tiers import NOW, cool
 from tiering import errors
 from tiering.cli.commands import run
 from tiering.erasure.api import erase
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.gateway import api as gateway
 from tiering.ingest.platform import api
-from tiering.ingest.platform.stores.mongo import HOME, Platform
+from tiering.ingest.platform.stores.mongo import HOME, PlatformServer
 from tiering.originals.confidential import PREFIX
 from tiering.originals.retention import discard_unused
 from tiering.originals.store import Originals
@@ -52,10 +52,10 @@ class Site(World):
         odd = [Int64(1), Decimal128("2.50"), float("nan"), Binary(b"\0", 128), MinKey(), {"b": 1, "a": 2}, "zero \0"]
         unknown = [{"_id": one, "note": PASSWORD, "pattern": Regex("a", "i"), "zero": -0.0} for one in odd]
         other["it's 新"].insert_many(unknown, bypass_document_validation=True)
-        self.platform = self.enter_context(closing(Platform(self.settings.platform_url, [OTHER])))
+        self.platform = self.enter_context(closing(PlatformServer(self.settings.platform_url, [OTHER])))
         api.make_ready(self.stores)
 
-    def follow(self) -> api.Round:
+    def follow(self) -> api.FollowRound:
         return api.follow_once(self.stores, self.platform, quiet)
 
     def differences(self) -> dict[str, int]:
@@ -187,7 +187,7 @@ def test_an_erasure_outlives_follow_and_restore(site):
     site.follow()
     cool(site.stores)
     store, name = Originals(site.stores), site.database.trader
-    assert erase(site.stores, Person(name), "request 1", "test", NOW)["complete"]
+    assert erase(site.stores, DataSubject(name), "request 1", "test", NOW)["complete"]
     site.follow()
     assert site.differences() == {}
 
@@ -232,7 +232,7 @@ def test_without_a_backup_key_secrets_are_stored_nowhere_and_reported(site, capl
 def test_a_login_that_cannot_see_stubs_follows_only_until_the_first_trim(site):
     site.server.admin.command("createUser", "reader", pwd="p", roles=[{"role": "read", "db": d} for d in (HOME, OTHER)])
     url = SecretStr(f"mongodb://reader:p@{site.platform.address}/?authSource=admin")
-    site.platform = site.enter_context(closing(Platform(url, [OTHER])))
+    site.platform = site.enter_context(closing(PlatformServer(url, [OTHER])))
     assert site.follow().originals.new > 500
     site.trim_all()
     with pytest.raises(errors.PermanentError, match="tiering_gateway.stubs"):

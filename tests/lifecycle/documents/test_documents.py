@@ -16,7 +16,7 @@ from tests.lifecycle.world import NOW, days_ago
 from tests.seeds import choose_seed
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import unusual_expiry
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.survey import survey
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, Tier, Transition
@@ -24,7 +24,7 @@ from tiering.policy.spans import add, unit_of
 from tiering.settings import Settings
 from tiering.stores.ledger.move_details import MoveDetails
 
-STEPS = tuple(Step)
+STEPS = tuple(MoveStep)
 
 
 @pytest.fixture(params=["one server", "two databases"])
@@ -87,7 +87,7 @@ def test_documents_deleted_during_the_copy_do_not_come_back(world: DocumentWorld
         moved = articles[0]
         moved["publish_time"] += timedelta(days=299)
         collection.replace_one({"_id": moved["_id"]}, moved)
-        lifecycle.run_moves(world.stores, [move_id], NOW, "test", [Step.COMMIT])
+        lifecycle.run_moves(world.stores, [move_id], NOW, "test", [MoveStep.COMMIT])
         seen = world.seen()
         assert raw([gone]).keys().isdisjoint(seen)
         if transition is Transition.HOT_TO_WARM:

@@ -12,8 +12,8 @@ from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.plan.steps import Step
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.plan.steps import MoveStep
+from tiering.lifecycle.work import MoveContext
 from tiering.model import State, Transition
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch
@@ -33,15 +33,15 @@ def batches_of(world: DocumentWorld, count: int, each: int) -> list[RawBatch]:
     return [RawBatch.from_documents(bodies[i : i + each]) for i in range(0, len(bodies), each)]
 
 
-def sealed(world: DocumentWorld) -> Work:
+def sealed(world: DocumentWorld) -> MoveContext:
     """Lease the due move as a step does, for the duration of a test."""
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
-    lifecycle.run_moves(world.stores, [move_id], NOW, "test", [Step.SEAL])
+    lifecycle.run_moves(world.stores, [move_id], NOW, "test", [MoveStep.SEAL])
     with world.stores.ledger.lease(move_id, "test") as record:
-        return Work(world.stores, world.dataset, record, NOW, "test")
+        return MoveContext(world.stores, world.dataset, record, NOW, "test")
 
 
-def writing(work: Work) -> Callable[[RawBatch], RawBatch]:
+def writing(work: MoveContext) -> Callable[[RawBatch], RawBatch]:
     return lambda batch: documents.put(work, documents.warm_of(work), batch)
 
 

@@ -16,15 +16,15 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import State, Tier, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.ledger.move_details import MoveDetails
 
-STEPS = tuple(Step)
+STEPS = tuple(MoveStep)
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_merge_waits_until_the_previous_source_is_retired(world: DocumentWorld) 
     for step in STEPS[:4]:
         lifecycle.run_moves(world.stores, [first], NOW, "first", [step])
     with world.stores.ledger.lease(first, "first") as leased:
-        DocumentWarmToCold().commit(Work(world.stores, world.dataset, leased, NOW, "first"))
+        DocumentWarmToCold().commit(MoveContext(world.stores, world.dataset, leased, NOW, "first"))
     articles[0]["title"] = "newer"
     world.insert(articles[:1])
     assert [r.state for r in world.run(Transition.MERGE)] == [State.COMMITTED]
@@ -92,7 +92,7 @@ def test_hot_version_wins_over_warm_and_cold_after_the_merge(world: DocumentWorl
     for step in STEPS[:4]:
         lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
     world.warm.replace_one({"_id": articles[0]["_id"]}, {**articles[0], "title": "changed while it was copied"})
-    lifecycle.run_moves(world.stores, [move_id], NOW, "test", [Step.COMMIT])
+    lifecycle.run_moves(world.stores, [move_id], NOW, "test", [MoveStep.COMMIT])
     articles[0]["title"] = "and written anew by an application that only knows the hot collection"
     world.insert(articles[:1])
     assert world.seen() == raw(articles)
@@ -119,7 +119,7 @@ def test_documents_locked_by_a_killed_run_are_not_treated_as_removed(world: Docu
         session.start_transaction()
         world.warm.delete_one({"_id": articles[0]["_id"]}, session=session)
         with pytest.raises(errors.CommitConflict):
-            lifecycle.run_moves(world.stores, [merge], NOW, "test", [Step.COPY])
+            lifecycle.run_moves(world.stores, [merge], NOW, "test", [MoveStep.COPY])
         assert world.seen() == raw(articles)
         session.abort_transaction()
     assert lifecycle.run_move(world.stores, merge, NOW, "test").state is State.COMMITTED
@@ -171,7 +171,7 @@ def test_slow_run_does_not_overwrite_a_newer_version_in_another_unit(
 
     both = Stalled(world.stores.hot_documents, overtake), world.stores.warm_documents
     stalled = replace(world.stores, open_documents=lambda: both)
-    lifecycle.run_moves(stalled, [slow], NOW, "slow", [Step.COPY])
+    lifecycle.run_moves(stalled, [slow], NOW, "slow", [MoveStep.COPY])
     assert world.seen() == raw([*here, *there])
     for step in STEPS[3:]:
         lifecycle.run_moves(world.stores, [slow], NOW, "slow", [step])

@@ -47,7 +47,7 @@ def world(settings: Settings) -> Iterator[DocumentWorld]:
         yield opened
 
 
-def bring(world: DocumentWorld, keep: Span = WEEK) -> list[rehydrate.Rehydrated]:
+def bring(world: DocumentWorld, keep: Span = WEEK) -> list[rehydrate.RehydrationResult]:
     return rehydrate.rehydrate(world.stores, world.dataset, days_ago(OLDER), days_ago(OLD - 1), NOW, keep, "test")
 
 

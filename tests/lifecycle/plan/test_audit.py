@@ -7,20 +7,20 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiering.lifecycle.plan.audit import Anchor, Link, anchor_in, breaks, follow
+from tiering.lifecycle.plan.audit import ChainAnchor, ChainLink, anchor_in, breaks, follow
 
 
-def chain(*contents: str) -> list[Link]:
-    made: list[Link] = []
+def chain(*contents: str) -> list[ChainLink]:
+    made: list[ChainLink] = []
     for position, content in enumerate(contents, start=1):
         digest = follow(made[-1].digest if made else b"", content)
-        made.append(Link(position, 100 + position, content, digest))
+        made.append(ChainLink(position, 100 + position, content, digest))
     return made
 
 
 def test_intact_chain_has_no_breaks() -> None:
     links = chain("a", "b", "c")
-    anchors = [Anchor(2, links[1].digest.hex()), Anchor(3, links[2].digest.hex())]
+    anchors = [ChainAnchor(2, links[1].digest.hex()), ChainAnchor(3, links[2].digest.hex())]
     assert list(breaks(links, anchors)) == []
     assert list(breaks([], [])) == []
 
@@ -47,19 +47,19 @@ def test_deleted_rows_and_links_are_detected() -> None:
     gone = [links[0], replace(links[1], content=None), *links[2:]]
     assert [b.subject for b in breaks(gone, [])] == ["audit row 102"]
     assert next(breaks([links[0], links[3]], [])).subject == "audit link 2"
-    unlinked = [*links, Link(None, 900, "x")]
+    unlinked = [*links, ChainLink(None, 900, "x")]
     assert [b.subject for b in breaks(unlinked, [])] == ["audit row 900"]
 
 
 def test_only_anchors_detect_a_truncated_or_recomputed_chain() -> None:
     links = chain("a", "b", "c")
-    noted = [Anchor(3, links[2].digest.hex())]
+    noted = [ChainAnchor(3, links[2].digest.hex())]
     assert list(breaks(links[:2], [])) == []
     assert [b.subject for b in breaks(links[:2], noted)] == ["audit link 3"]
     assert [b.subject for b in breaks(chain("a", "B", "c"), noted)] == ["audit row 103"]
 
 
 def test_anchor_round_trips_through_its_key() -> None:
-    anchor = Anchor(7, "ab" * 32)
+    anchor = ChainAnchor(7, "ab" * 32)
     assert anchor_in(anchor.key) == anchor
     assert anchor_in("audit/head/readme.txt") is None

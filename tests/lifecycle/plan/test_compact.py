@@ -6,15 +6,18 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tiering.lifecycle.plan.compact import Part, compacted_key, plan_groups
+from tiering.lifecycle.plan.compact import CompactionPart, compacted_key, plan_groups
 from tiering.model import Unit
 
 START = datetime(2024, 1, 29, tzinfo=UTC)
 
 
-def days(count: int, size: int = 10) -> list[Part]:
+def days(count: int, size: int = 10) -> list[CompactionPart]:
     begins = [START + timedelta(days=at) for at in range(count)]
-    return [Part(Unit("bars", b, b + timedelta(days=1)), f"s3://lake/{at}", size, 5) for at, b in enumerate(begins)]
+    return [
+        CompactionPart(Unit("bars", b, b + timedelta(days=1)), f"s3://lake/{at}", size, 5)
+        for at, b in enumerate(begins)
+    ]
 
 
 @pytest.mark.parametrize(("partition", "sizes"), [("month", [3, 3]), ("day", []), ("year", [6]), ("", [6])])
@@ -28,7 +31,7 @@ def test_groups_end_at_the_target_size() -> None:
 
 def test_large_files_and_lone_ones_are_left_alone() -> None:
     parts = days(4)
-    parts[1] = Part(parts[1].unit, parts[1].location, 100, 5)
+    parts[1] = CompactionPart(parts[1].unit, parts[1].location, 100, 5)
     [group] = plan_groups(parts, "", [], small_bytes=100)
     assert [part.location for part in group.parts] == ["s3://lake/0", "s3://lake/2", "s3://lake/3"]
     assert plan_groups(parts[:2], "", [], small_bytes=100) == ()
@@ -38,7 +41,7 @@ def test_compacted_group_is_skipped_until_a_part_changes() -> None:
     parts = days(3)
     joined = [[part.location for part in parts]]
     assert plan_groups(parts, "month", joined) == ()
-    parts[1] = Part(parts[1].unit, "s3://lake/1-g2", 10, 6)
+    parts[1] = CompactionPart(parts[1].unit, "s3://lake/1-g2", 10, 6)
     assert len(plan_groups(parts, "month", joined)) == 1
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 
 from tests.builders import NOW, dataset, residence
 from tests.policy.strategies import ledgers
-from tiering.lifecycle.plan.estimates import GIB, Estimate, Estimator, Sample, learn
+from tiering.lifecycle.plan.estimates import GIB, MoveEstimate, MoveEstimator, MoveSample, learn
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.model import Dataset, Prices, Residence, Span, StorageClass, Tier, Transition
 
@@ -19,17 +19,17 @@ PRICES = Prices(
     get_thousand=1.0,
     currency="EUR",
 )
-PLAIN = Estimator(PRICES)
+PLAIN = MoveEstimator(PRICES)
 BARS = dataset(storage=((StorageClass.STANDARD_IA, Span(months=36)),))
 
 
-def estimate(home: Residence, by: Estimator = PLAIN, of: Dataset = BARS) -> Estimate:
+def estimate(home: Residence, by: MoveEstimator = PLAIN, of: Dataset = BARS) -> MoveEstimate:
     (move,) = plan_moves(of, [home], NOW, NOW).moves
     return by.estimate(of, home, move, NOW)
 
 
-def sample(step: Transition, size: int, seconds: float, after: int = 0, of: str = "market_bars") -> Sample:
-    return Sample(of, step, size, after, {"seal": 0.25 * seconds, "copy": 0.5 * seconds, "commit": 0.25 * seconds})
+def sample(step: Transition, size: int, seconds: float, after: int = 0, of: str = "market_bars") -> MoveSample:
+    return MoveSample(of, step, size, after, {"seal": 0.25 * seconds, "copy": 0.5 * seconds, "commit": 0.25 * seconds})
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_default_is_used_and_stated_without_history() -> None:
     assert cold.seconds == 5.0
     assert "no past move" in cold.basis
     assert estimate(residence("2026-06-20", size_bytes=50_000_000)).seconds == 0.1, "no row is read in one database"
-    two = Estimator(PRICES, is_one_database=False)
+    two = MoveEstimator(PRICES, is_one_database=False)
     assert estimate(residence("2026-06-20", size_bytes=50_000_000), two).seconds == 5.0
 
 
@@ -67,7 +67,7 @@ def test_durations_and_sizes_come_from_the_larger_past_moves() -> None:
     step = Transition.WARM_TO_COLD
     small = [sample(step, 1_000, 0.5, 900) for _ in range(3)]
     large = [sample(step, 40_000_000, 2.0, 8_000_000) for _ in range(4)]
-    by = Estimator(PRICES, learn([*small, *large]))
+    by = MoveEstimator(PRICES, learn([*small, *large]))
     found = estimate(residence("2024-01-05", Tier.WARM, size_bytes=100_000_000), by)
     assert (found.seconds, found.size_after) == (5.0, 20_000_000)
     assert found.lock_seconds == 1.0
@@ -77,7 +77,7 @@ def test_durations_and_sizes_come_from_the_larger_past_moves() -> None:
 
 
 def test_history_of_other_datasets_is_the_fallback() -> None:
-    by = Estimator(PRICES, learn([sample(Transition.WARM_TO_COLD, 10_000_000, 1.0, of="index_bars")]))
+    by = MoveEstimator(PRICES, learn([sample(Transition.WARM_TO_COLD, 10_000_000, 1.0, of="index_bars")]))
     found = estimate(residence("2024-01-05", Tier.WARM, size_bytes=20_000_000), by)
     assert (found.seconds, found.basis) == (2.0, "1 past move of other datasets")
 
@@ -92,7 +92,7 @@ def test_files_pay_a_request_for_every_object() -> None:
 
 
 def test_missing_prices_count_as_zero() -> None:
-    found = estimate(residence("2024-01-05", Tier.WARM), Estimator(Prices()))
+    found = estimate(residence("2024-01-05", Tier.WARM), MoveEstimator(Prices()))
     assert (found.month_before, found.month_after, found.once) == (0.0, 0.0, 0.0)
 
 

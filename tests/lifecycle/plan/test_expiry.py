@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tiering.lifecycle.plan.expiry import Expiry, Retention, arrived_overdue, excesses, follow, share_of
+from tiering.lifecycle.plan.expiry import ExpiryRun, RecordedRetention, arrived_overdue, excesses, follow, share_of
 from tiering.model import Policy, Unit
 from tiering.policy.spans import parse_span
 
@@ -13,7 +13,9 @@ NOW, WEEKS = datetime(2026, 6, 15, tzinfo=UTC), timedelta(weeks=2)
 
 def runs(*units, every=1.0):
     """Runs that took these numbers of units, `every` days apart, the last one now."""
-    return [Expiry(NOW - timedelta(days=every * ago), n, 10 * n) for ago, n in reversed([*enumerate(reversed(units))])]
+    return [
+        ExpiryRun(NOW - timedelta(days=every * ago), n, 10 * n) for ago, n in reversed([*enumerate(reversed(units))])
+    ]
 
 
 @pytest.mark.parametrize(
@@ -43,18 +45,26 @@ def test_an_excess_is_summed_over_the_runs_of_two_weeks(unit, expiries, units):
 
 
 def test_the_share_is_that_of_rows_or_of_units():
-    assert share_of(Expiry(NOW, 1, 50), Expiry(NOW, 9, 50)) == share_of(Expiry(NOW, 5, 0), Expiry(NOW, 5, 0)) == 0.5
+    assert (
+        share_of(ExpiryRun(NOW, 1, 50), ExpiryRun(NOW, 9, 50))
+        == share_of(ExpiryRun(NOW, 5, 0), ExpiryRun(NOW, 5, 0))
+        == 0.5
+    )
 
 
 def test_a_shorter_retention_becomes_the_usual_one_only_after_it_was_in_use():
     fifty, nine, five = map(parse_span, ("50y", "9y", "5y"))
-    assert follow(None, five, NOW) == Retention(five), "the first run after an upgrade"
-    assert follow(Retention(five), fifty, NOW) == Retention(fifty)
-    assert follow(Retention(five), None, NOW) == Retention(None)
-    for known in (Retention(None), Retention(fifty), Retention(fifty, five, NOW + timedelta(seconds=1))):
+    assert follow(None, five, NOW) == RecordedRetention(five), "the first run after an upgrade"
+    assert follow(RecordedRetention(five), fifty, NOW) == RecordedRetention(fifty)
+    assert follow(RecordedRetention(five), None, NOW) == RecordedRetention(None)
+    for known in (
+        RecordedRetention(None),
+        RecordedRetention(fifty),
+        RecordedRetention(fifty, five, NOW + timedelta(seconds=1)),
+    ):
         assert follow(known, five, NOW) == known
-    assert follow(Retention(fifty, five, NOW), five, NOW) == Retention(five)
-    assert follow(Retention(fifty, nine, NOW), five, NOW) == Retention(nine)
+    assert follow(RecordedRetention(fifty, five, NOW), five, NOW) == RecordedRetention(five)
+    assert follow(RecordedRetention(fifty, nine, NOW), five, NOW) == RecordedRetention(nine)
 
 
 @pytest.mark.parametrize(

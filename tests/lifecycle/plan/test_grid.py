@@ -6,7 +6,7 @@ from itertools import combinations, pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiering.lifecycle.plan.grid import Grid, overlapping
+from tiering.lifecycle.plan.grid import UnitGrid, overlapping
 from tiering.model import Span
 
 INSTANTS = st.integers(0, 200).map(lambda n: datetime(2025, 1, 1, tzinfo=UTC) + n * timedelta(minutes=45))
@@ -16,7 +16,7 @@ RANGES = st.lists(INSTANTS, min_size=2, max_size=2, unique=True).map(lambda pair
 @given(st.sets(INSTANTS, max_size=8), INSTANTS)
 def test_an_instant_is_in_the_unit_that_covers_it_or_in_one_that_begins_in_no_other(edges, instant):
     known = list(pairwise(sorted(edges)))[::2]
-    begin, end = Grid.of(Span(days=1), known).unit_at(instant)
+    begin, end = UnitGrid.of(Span(days=1), known).unit_at(instant)
     assert begin <= instant < end
     assert [one for one in known if one[0] <= instant < one[1] or one[0] <= begin < one[1]] in ([], [(begin, end)])
 

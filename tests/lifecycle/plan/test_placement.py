@@ -15,9 +15,9 @@ from tests.policy import strategies
 from tiering.lifecycle.plan.placement import (
     NO_PINS,
     WEIGHTS,
-    Decision,
-    Outcome,
-    Pins,
+    ActivePins,
+    PlacementDecision,
+    PlacementOutcome,
     age_of,
     age_term,
     bounds,
@@ -65,11 +65,11 @@ def place(
     now: datetime = NOW,
     dataset: Dataset | None = None,
     placement: Placement | None = None,
-) -> Outcome:
+) -> PlacementOutcome:
     return plan_placement(dataset or builders.dataset(), placement or Placement(), homes, now, heat, pins, now)
 
 
-def of_unit(outcome: Outcome, unit: Unit = UNIT) -> Decision:
+def of_unit(outcome: PlacementOutcome, unit: Unit = UNIT) -> PlacementDecision:
     (found,) = (decision for decision in outcome.decisions if decision.score.begin == unit.begin)
     return found
 
@@ -396,7 +396,7 @@ def test_ten_thousand_units_are_scored_quickly() -> None:
     heat = Heat(LONG_AGO, 900, {home.unit.begin: 500.0 for home in homes})
     began = process_time()
     outcome = place(heat, homes)
-    pins: Pins = collect([d.pin for d in outcome.changes if d.pin], Placement(), NOW)
+    pins: ActivePins = collect([d.pin for d in outcome.changes if d.pin], Placement(), NOW)
     for home in homes:
         shifted(builders.MARKET_DATA, pins, home.unit)
     took = process_time() - began

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tiering.errors import PermanentError
-from tiering.lifecycle.plan.rehydrate import Verb, plan_rehydration
+from tiering.lifecycle.plan.rehydrate import RehydrationAction, plan_rehydration
 from tiering.model import Residence, Tier, Unit
 
 START = datetime(2024, 1, 1, tzinfo=UTC)
@@ -24,7 +24,12 @@ def home(day: int, tier: Tier, generation: int = 1) -> Residence:
 def test_every_overlapping_unit_gets_an_action() -> None:
     homes = [home(0, Tier.COLD), home(1, Tier.COLD, 2), home(2, Tier.COLD), home(3, Tier.WARM), home(4, Tier.COLD)]
     units = plan_rehydration(homes, {at(1): 1, at(2): 1}, at(0.5), at(4))
-    assert [unit.verb for unit in units] == [Verb.COPY, Verb.COPY, Verb.EXTEND, Verb.NOTHING]
+    assert [unit.verb for unit in units] == [
+        RehydrationAction.COPY,
+        RehydrationAction.COPY,
+        RehydrationAction.EXTEND,
+        RehydrationAction.NOTHING,
+    ]
     assert [unit.text for unit in units[1:]] == ["has an older copy", "has a copy of this generation", "is warm"]
 
 

@@ -12,7 +12,7 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
 from tiering.stores.postgres.connection import execute, fetch
 
@@ -87,7 +87,7 @@ def test_query_being_planned_while_late_rows_are_sealed(world):
     with ThreadPoolExecutor() as pool, closed_gate(world):
         answer = pool.submit(run, world, question)
         wait_until(lambda: count_waiting(world))
-        refusal = pool.submit(lifecycle.run_moves, world.stores, [move_id], NOW, "test", [Step.SEAL]).exception()
+        refusal = pool.submit(lifecycle.run_moves, world.stores, [move_id], NOW, "test", [MoveStep.SEAL]).exception()
     assert answer.result() == 2 * ROWS + 1
     assert isinstance(refusal, errors.CommitConflict)
     assert lifecycle.run_move(world.stores, move_id, NOW, "test").state is State.COMMITTED

@@ -13,7 +13,7 @@ from tests.stores.postgres.pg_tables import connect, describe, make_torture, run
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition, Unit
 from tiering.query.api import query
 from tiering.stores.arrow.types import arrow_schema
@@ -117,7 +117,7 @@ def tamper(world, table, statement):
 
 def run_until_copied(world, transition, at=None):
     (move_id,) = world.begin(transition, at=at)
-    steps = [Step.SEAL, Step.CHECK, Step.COPY]
+    steps = [MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY]
     return lifecycle.run_moves(world.stores, [move_id], world.now, "test", steps)[0].record
 
 

@@ -16,8 +16,8 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
 from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.plan.steps import Step
-from tiering.lifecycle.tables.warm_to_cold import Precheck
+from tiering.lifecycle.plan.steps import MoveStep
+from tiering.lifecycle.tables.warm_to_cold import ExportValidator
 from tiering.model import Dataset, State, Transition
 from tiering.settings import Settings
 from tiering.stores.postgres import copy as pgcopy
@@ -45,7 +45,7 @@ def validate(connection: Connection, of: Dataset) -> tuple[CheckpointReport | No
         cursor.execute("SELECT pg_my_temp_schema()::regnamespace::text")
         (schema,) = cursor.fetchone() or ("",)
     columns = plan_columns(tables.described_columns(connection, f"{schema}.validated"))
-    precheck = Precheck(of, FRIDAY, columns)
+    precheck = ExportValidator(of, FRIDAY, columns)
     for _ in precheck.passing(pgcopy.read_batches(connection, TABLE, columns, rows_per_batch=100)):
         pass
     return precheck.report(), run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, True, "sealed").passed
@@ -152,7 +152,7 @@ def world(fresh_settings: Settings) -> Iterator[World]:
 
 def seal(world: World) -> int:
     (move_id,) = world.begin(Transition.WARM_TO_COLD)
-    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.SEAL])
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.SEAL])
     return move_id
 
 
@@ -170,14 +170,15 @@ def stored(world: World) -> list[str]:
 
 def test_check_step_writes_the_object_that_is_committed(world: World) -> None:
     rows, move_id = world.rows(), seal(world)
-    (checked,) = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.CHECK])
+    (checked,) = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.CHECK])
     record, report = checked.record, checked.report
     assert report is not None
     assert report.passed
     assert (record.state, record.row_count) == (State.SEALED, 60)
     (key,) = stored(world)
     assert (
-        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.COPY])[0].record.details.object_key == key
+        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.COPY])[0].record.details.object_key
+        == key
     )
     assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
     assert stored(world) == [key]
@@ -189,7 +190,7 @@ def test_check_step_writes_the_object_that_is_committed(world: World) -> None:
 def test_bad_unit_is_not_uploaded_until_it_is_forced(world: World, change: str) -> None:
     spoil(world, change)
     rows, move_id = world.rows(), seal(world)
-    (checked,) = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.CHECK])
+    (checked,) = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.CHECK])
     record, report = checked.record, checked.report
     assert record.state is State.QUARANTINED
     assert report is not None
@@ -213,11 +214,11 @@ def test_bad_unit_is_not_uploaded_until_it_is_forced(world: World, change: str) 
 )
 def test_source_change_after_the_check_fails_verification(world: World, change: str, named: str) -> None:
     move_id = seal(world)
-    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.CHECK])
-    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.COPY])
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.CHECK])
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.COPY])
     spoil(world, change)
     with pytest.raises(errors.FingerprintMismatch, match=named):
-        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.VERIFY])
+        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.VERIFY])
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, evaluate
 from tiering.monitor.plan.metrics import BY_NAME, rates
-from tiering.monitor.plan.notices import GATHER_SECONDS, Sent, choose_notification, format_notification
+from tiering.monitor.plan.notices import GATHER_SECONDS, SentNotifications, choose_notification, format_notification
 
 POOL = Series("connection_pool_utilization", "postgresql/main")
 KEY = ("ConnectionPoolFills", "postgresql/main")
@@ -55,7 +55,7 @@ def test_every_alert_has_a_metric_and_a_remedy():
 
 
 def test_notifications_are_grouped_repeated_and_resolved():
-    sent, notices = Sent(), []
+    sent, notices = SentNotifications(), []
     states = {}
     other = Series("silence", "redis")
     for number in range(4000):
@@ -77,7 +77,7 @@ def test_notifications_are_grouped_repeated_and_resolved():
 def test_silenced_alert_is_notified_only_after_the_silence():
     states = evaluate({}, {Series("silence", "redis"): 400.0}, 0.0)
     until = 1000.0
-    notification, sent = None, Sent()
+    notification, sent = None, SentNotifications()
     for now in range(0, 2000, 15):
         notification, sent = choose_notification(states, sent, {"StoreSilent": until}, float(now))
         if notification:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
-from tiering.monitor.plan.doctor import Verdict, check_bucket, check_mongo, check_postgres, check_redis
+from tiering.monitor.plan.doctor import DoctorVerdict, check_bucket, check_mongo, check_postgres, check_redis
 
 HEALTHY = (
     check_postgres("pg", PostgresFacts(180001, programs=18)),
@@ -16,55 +16,88 @@ HEALTHY = (
     check_bucket("b", "files", BucketFacts(True, is_versioned=True)),
 )
 UNHEALTHY = {
-    "PostgreSQL 13": (check_postgres("pg", PostgresFacts(130014)), Verdict.PROBLEM, "version 14 or later"),
+    "PostgreSQL 13": (check_postgres("pg", PostgresFacts(130014)), DoctorVerdict.PROBLEM, "version 14 or later"),
     "RDS": (
         check_postgres("pg", PostgresFacts(170002, provider="Amazon RDS", may_replicate=False, programs=17)),
-        Verdict.LIMIT, "Use its snapshots",
+        DoctorVerdict.LIMIT,
+        "Use its snapshots",
     ),
-    "PostgreSQL 16": (check_postgres("pg", PostgresFacts(160002, programs=16)), Verdict.LIMIT, "are skipped"),
-    "other programs": (check_postgres("pg", PostgresFacts(170002, programs=18)), Verdict.LIMIT, "PostgreSQL 17"),
+    "PostgreSQL 16": (check_postgres("pg", PostgresFacts(160002, programs=16)), DoctorVerdict.LIMIT, "are skipped"),
+    "other programs": (check_postgres("pg", PostgresFacts(170002, programs=18)), DoctorVerdict.LIMIT, "PostgreSQL 17"),
     "an unbounded slot": (
-        check_postgres("pg", PostgresFacts(180001, programs=18, slot_keeps="-1")), Verdict.LIMIT, "max_slot_wal_keep",
+        check_postgres("pg", PostgresFacts(180001, programs=18, slot_keeps="-1")),
+        DoctorVerdict.LIMIT,
+        "max_slot_wal_keep",
     ),
-    "a standby": (check_postgres("pg", PostgresFacts(180001, is_standby=True, programs=18)), Verdict.PROBLEM, "prim"),
+    "a standby": (
+        check_postgres("pg", PostgresFacts(180001, is_standby=True, programs=18)),
+        DoctorVerdict.PROBLEM,
+        "prim",
+    ),
     "a pooler": (
-        check_postgres("pg", PostgresFacts(180001, lost=("TimeZone",), programs=18)), Verdict.PROBLEM, "server itself",
+        check_postgres("pg", PostgresFacts(180001, lost=("TimeZone",), programs=18)),
+        DoctorVerdict.PROBLEM,
+        "server itself",
     ),
     "LATIN1": (
-        check_postgres("pg", PostgresFacts(180001, encoding="LATIN1", programs=18)), Verdict.LIMIT, "ENCODING 'UTF8'",
+        check_postgres("pg", PostgresFacts(180001, encoding="LATIN1", programs=18)),
+        DoctorVerdict.LIMIT,
+        "ENCODING 'UTF8'",
     ),
-    "a standalone mongod": (check_mongo("mongo", MongoFacts("7.0.1", replica_set="")), Verdict.LIMIT, "rs.initiate"),
-    "Atlas": (check_mongo("mongo", MongoFacts("8.0.4", oplog="not allowed")), Verdict.LIMIT, "role `backup`"),
-    "time series": (check_mongo("mongo", MongoFacts("8.0.4", time_series=("a.b",))), Verdict.LIMIT, "ordinary coll"),
+    "a standalone mongod": (
+        check_mongo("mongo", MongoFacts("7.0.1", replica_set="")),
+        DoctorVerdict.LIMIT,
+        "rs.initiate",
+    ),
+    "Atlas": (check_mongo("mongo", MongoFacts("8.0.4", oplog="not allowed")), DoctorVerdict.LIMIT, "role `backup`"),
+    "time series": (
+        check_mongo("mongo", MongoFacts("8.0.4", time_series=("a.b",))),
+        DoctorVerdict.LIMIT,
+        "ordinary coll",
+    ),
     "ElastiCache": (
-        check_redis("redis", RedisFacts("Redis 7.1.0", missing=("psync", "config"))), Verdict.LIMIT, "provider's snap",
+        check_redis("redis", RedisFacts("Redis 7.1.0", missing=("psync", "config"))),
+        DoctorVerdict.LIMIT,
+        "provider's snap",
     ),
     "per-field expiry": (
-        check_redis("redis", RedisFacts("Valkey 9.1.2", ending_fields=3)), Verdict.LIMIT, "hashes as a whole",
+        check_redis("redis", RedisFacts("Valkey 9.1.2", ending_fields=3)),
+        DoctorVerdict.LIMIT,
+        "hashes as a whole",
     ),
     "a full cache": (
-        check_redis("redis", RedisFacts("Redis 7.1.0", eviction="allkeys-lru", bytes_max=1)), Verdict.LIMIT, "volatile",
+        check_redis("redis", RedisFacts("Redis 7.1.0", eviction="allkeys-lru", bytes_max=1)),
+        DoctorVerdict.LIMIT,
+        "volatile",
     ),
     "a locked backup bucket": (
-        check_bucket("b", "backup", BucketFacts(True, True, "30 days")), Verdict.LIMIT, "can be deleted",
+        check_bucket("b", "backup", BucketFacts(True, True, "30 days")),
+        DoctorVerdict.LIMIT,
+        "can be deleted",
     ),
-    "no free slot": (check_postgres("pg", PostgresFacts(180001, programs=18, has_slot=False)), Verdict.LIMIT, "_slots"),
+    "no free slot": (
+        check_postgres("pg", PostgresFacts(180001, programs=18, has_slot=False)),
+        DoctorVerdict.LIMIT,
+        "_slots",
+    ),
     "no WAL sender": (
-        check_postgres("pg", PostgresFacts(180001, programs=18, replication="too many")), Verdict.LIMIT, "_senders",
+        check_postgres("pg", PostgresFacts(180001, programs=18, replication="too many")),
+        DoctorVerdict.LIMIT,
+        "_senders",
     ),
-    "no bucket": (check_bucket("b", "lake", BucketFacts(False)), Verdict.PROBLEM, "tiering install"),
-}  # fmt: skip
+    "no bucket": (check_bucket("b", "lake", BucketFacts(False)), DoctorVerdict.PROBLEM, "tiering install"),
+}
 
 
 def test_healthy_servers_need_nothing() -> None:
     remarks = [remark for findings in HEALTHY for remark in findings]
     assert len(remarks) == 14
-    assert {(remark.verdict, remark.remedy) for remark in remarks} == {(Verdict.OK, "")}
+    assert {(remark.verdict, remark.remedy) for remark in remarks} == {(DoctorVerdict.OK, "")}
 
 
 @pytest.mark.parametrize("case", UNHEALTHY)
 def test_every_finding_has_a_remedy(case: str) -> None:
     findings, verdict, remedy = UNHEALTHY[case]
-    (remark,) = [remark for remark in findings if remark.verdict is not Verdict.OK]
+    (remark,) = [remark for remark in findings if remark.verdict is not DoctorVerdict.OK]
     assert remark.verdict is verdict
     assert remedy in remark.remedy

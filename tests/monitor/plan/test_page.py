@@ -20,11 +20,11 @@ from tiering.model.backup import (
 )
 from tiering.model.recovery import Objective, Probe, Window
 from tiering.model.watched import Series
-from tiering.monitor.plan.attention import CRITICAL, WARNING, Issue, in_recovery, merge_issues
+from tiering.monitor.plan.attention import CRITICAL, WARNING, AttentionItem, in_recovery, merge_issues
 from tiering.monitor.plan.cost import forecast
-from tiering.monitor.plan.coverage import Coverage, Drill, StoreCoverage
+from tiering.monitor.plan.coverage import RecoveryCoverage, StoreCoverage, TierDrill
 from tiering.monitor.plan.data_map import DatasetMap, to_units
-from tiering.monitor.plan.history import History, quantile_of
+from tiering.monitor.plan.history import PollHistory, quantile_of
 from tiering.monitor.plan.metrics import METRICS, shown
 
 NOW, DAY, PG = datetime(2024, 1, 31, tzinfo=UTC), timedelta(days=1), StoreName.POSTGRESQL
@@ -128,7 +128,7 @@ def test_timeline_claims_no_pitr_beyond_the_retention_or_across_missing_wal():
     ],
 )
 def test_each_risk_to_a_recovery_is_one_issue(changes, title):
-    coverage = Coverage(NOW, [replace(STORE, **changes)], [Drill(OBJECTIVE, {"passed": True})])
+    coverage = RecoveryCoverage(NOW, [replace(STORE, **changes)], [TierDrill(OBJECTIVE, {"passed": True})])
     assert "; ".join(issue.title for issue in in_recovery(coverage)) == title
 
 
@@ -139,13 +139,15 @@ def test_each_risk_to_a_recovery_is_one_issue(changes, title):
 def test_restore_in_a_drill_counts_as_a_test_restore(restored, defects, is_tested):
     report = {"passed": False, "failed_by": ["rto"], "phases": [{"name": "restore", "subject": restored}]}
     report["defects"] = [{"subject": subject} for subject in defects]
-    coverage = Coverage(NOW, [replace(STORE, entries=[backup(1, BackupState.UPLOADED)])], [Drill(OBJECTIVE, report)])
+    coverage = RecoveryCoverage(
+        NOW, [replace(STORE, entries=[backup(1, BackupState.UPLOADED)])], [TierDrill(OBJECTIVE, report)]
+    )
     assert ("No test restore yet" not in [issue.title for issue in in_recovery(coverage)]) == is_tested
 
 
 def test_missing_first_backup_is_critical_only_once_its_alert_fires():
-    findings = list(in_recovery(Coverage(NOW, [replace(STORE, entries=[], window=None)])))
-    alert = Issue(CRITICAL, "A backup is overdue", "", "", alert="BackupOverdue")
+    findings = list(in_recovery(RecoveryCoverage(NOW, [replace(STORE, entries=[], window=None)])))
+    alert = AttentionItem(CRITICAL, "A backup is overdue", "", "", alert="BackupOverdue")
     for alerts, severity in (([], WARNING), ([alert], CRITICAL)):
         assert [(issue.title, issue.severity) for issue in merge_issues(findings, alerts)] == [
             ("No backup yet", severity)
@@ -153,7 +155,7 @@ def test_missing_first_backup_is_critical_only_once_its_alert_fires():
 
 
 def test_line_is_interrupted_where_nothing_was_reported():
-    history = History()
+    history = PollHistory()
     for at in (0, 15, 30, 600, 615):
         history.add(at, {Series("a"): 1.0})
     assert history.downsample(Series("a"), 10, 15) == [(15, 1), (30, 1), (600, None), (600, 1), (615, 1)]
@@ -161,7 +163,7 @@ def test_line_is_interrupted_where_nothing_was_reported():
 
 
 def test_history_drops_the_oldest_polls_and_keeps_gaps():
-    history = History(polls_max=100)
+    history = PollHistory(polls_max=100)
     one, two = Series("a"), Series("b")
     for number in range(250):
         history.add(float(number), {one: float(number)} if number % 2 else {two: 1.0})

@@ -10,7 +10,7 @@ import pytest
 from tiering.backup.plan.heartbeat import first_beat, next_beat
 from tiering.model.recovery import Beat
 from tiering.model.regions import RegionPolicy, Role
-from tiering.regions.plan.status import Observation, evaluate_regions, lag_of
+from tiering.regions.plan.status import StoreObservation, evaluate_regions, lag_of
 
 NOW = datetime(2026, 12, 21, 12, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
@@ -28,10 +28,12 @@ def beats(count: int, every: timedelta = SECOND) -> list[Beat]:
 BEATS = beats(600)
 
 
-def region(role: Role, ledger: Sequence[Beat], clock: datetime | None = NOW, problem: str = "") -> list[Observation]:
+def region(
+    role: Role, ledger: Sequence[Beat], clock: datetime | None = NOW, problem: str = ""
+) -> list[StoreObservation]:
     return [
-        Observation("postgresql/main", role, ledger[-60:], clock=clock, problem=problem),
-        Observation("application_data/main", None, ledger[-60:]),
+        StoreObservation("postgresql/main", role, ledger[-60:], clock=clock, problem=problem),
+        StoreObservation("application_data/main", None, ledger[-60:]),
     ]
 
 
@@ -74,8 +76,8 @@ def test_split_brain_is_reported_first() -> None:
 
 def test_lag_behind_a_lost_primary_is_the_data_loss() -> None:
     silent = [
-        Observation("postgresql/main", Role.SILENT, problem="no answer"),
-        Observation("application_data/main", Role.SILENT),
+        StoreObservation("postgresql/main", Role.SILENT, problem="no answer"),
+        StoreObservation("application_data/main", Role.SILENT),
     ]
     picture = evaluate_regions(
         POLICY, {"east": silent, "west": region(Role.COPY, BEATS), "north": []}, NOW + 7 * SECOND

@@ -18,7 +18,7 @@ from tiering import errors
 from tiering.access.stores.postgres import AsyncPostgres, connection_arguments
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres, execute, fetch
-from tiering.stores.postgres.pool import IDLE_MAX, OPEN_MAX, Pool
+from tiering.stores.postgres.pool import IDLE_MAX, OPEN_MAX, ConnectionPool
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_connection_is_reused_unless_it_may_be_broken(settings: Settings) -> Non
 
 def test_connection_that_broke_while_idle_is_replaced(settings: Settings) -> None:
     database = Postgres(settings.hot_pg_url, "hot PostgreSQL")
-    pool = Pool(database.connect, ping_seconds=0.0)
+    pool = ConnectionPool(database.connect, ping_seconds=0.0)
     with pool.borrow("read", "pid") as connection:
         first = pid(connection)
         connection.rollback()
@@ -98,7 +98,7 @@ def test_connection_that_broke_while_idle_is_replaced(settings: Settings) -> Non
 
 
 def test_pool_limits_open_and_idle_connections(settings: Settings) -> None:
-    pool = Pool(Postgres(settings.hot_pg_url, "hot PostgreSQL").connect, wait_seconds=0.0)
+    pool = ConnectionPool(Postgres(settings.hot_pg_url, "hot PostgreSQL").connect, wait_seconds=0.0)
     with ExitStack() as borrowed:
         lent = [borrowed.enter_context(pool.borrow("hold", "a connection")) for _ in range(OPEN_MAX)]
         with pytest.raises(errors.StoreUnavailable, match="no free connection"):

@@ -11,7 +11,7 @@ from pydantic import SecretStr
 
 from tests.access.world import run
 from tests.lifecycle.world import open_world
-from tiering.access.stores.cache.trust import Trust
+from tiering.access.stores.cache.trust import CacheTrust
 from tiering.access.stores.postgres import AsyncPostgres, connection_arguments
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
@@ -49,7 +49,7 @@ def test_cache_has_an_epoch_without_wal_functions(fresh_settings):
 
     async def listen():
         database = AsyncPostgres(fresh_settings.warm_pg_url, "warm")
-        trust = Trust(database, lambda _: None, lambda: None)
+        trust = CacheTrust(database, lambda _: None, lambda: None)
         await trust.start(120)
         await trust.close()
         await database.close()

@@ -18,7 +18,7 @@ from tiering.embedded import Stack
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Span, Tier, Unit
 from tiering.schemas import shipped_script
-from tiering.stores.ledger.columns import Wanted, follow
+from tiering.stores.ledger.columns import WantedColumn, follow
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import SESSION, execute, fetch, fetch_one
@@ -307,7 +307,7 @@ def test_new_hot_column_reaches_compressed_units(connection: Connection) -> None
     compress(connection, record)
     execute(connection, "ALTER TABLE hot.market_bars ADD COLUMN note text")
     install(connection)
-    wanted = [Wanted(12, "note", "text"), Wanted(13, "fee", "numeric(18,2)", default="1.50")]
+    wanted = [WantedColumn(12, "note", "text"), WantedColumn(13, "fee", "numeric(18,2)", default="1.50")]
     follow(connection, "warm.market_bars", wanted)
     connection.commit()
     assert fetch(connection, "SELECT count(*) FROM warm.market_bars WHERE note IS NULL") == [(100,)]

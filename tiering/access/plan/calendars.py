@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from tiering.access.plan.freshness import Sessions
+from tiering.access.plan.freshness import TradingHours
 
 EXCHANGES = {"CN": "XSHG", "HK": "XHKG", "US": "XNYS"}
 ZONES = {"CN": ZoneInfo("Asia/Shanghai"), "HK": ZoneInfo("Asia/Hong_Kong"), "US": ZoneInfo("America/New_York")}
@@ -26,7 +26,7 @@ def local_date(market: str, now: datetime) -> date:
     return now.astimezone(ZONES.get(market, UTC)).date()
 
 
-def sessions_for(market: str, now: datetime) -> Sessions | None:
+def sessions_for(market: str, now: datetime) -> TradingHours | None:
     """Return a market's sessions around `now`; None for a market without a calendar, such as "CRYPTO".
 
     The first call for a year takes about a second. The result is cached.
@@ -35,16 +35,16 @@ def sessions_for(market: str, now: datetime) -> Sessions | None:
 
 
 @lru_cache(maxsize=16)
-def _sessions(market: str, year: int) -> Sessions:
+def _sessions(market: str, year: int) -> TradingHours:
     begin = datetime(year, 1, 1, tzinfo=UTC) - MARGIN
     # Shanghai announces holidays one year at a time. Beyond that the calendar is empty.
     for end in (datetime(year + 1, 1, 1, tzinfo=UTC) + MARGIN, datetime(year + 1, 1, 1, tzinfo=UTC)):
         with contextlib.suppress(ValueError):
             return _known(market, begin, end)
-    return Sessions(market, (), (), frozenset(), _offsets(ZONES[market], begin, end), begin, begin)
+    return TradingHours(market, (), (), frozenset(), _offsets(ZONES[market], begin, end), begin, begin)
 
 
-def _known(market: str, begin: datetime, end: datetime) -> Sessions:
+def _known(market: str, begin: datetime, end: datetime) -> TradingHours:
     import exchange_calendars  # deferred: with pandas, the import takes a second
 
     with warnings.catch_warnings():
@@ -55,7 +55,7 @@ def _known(market: str, begin: datetime, end: datetime) -> Sessions:
         intervals = [part for row in calendar.schedule.itertuples() for part in _parts(row)]
         days = frozenset(session.date() for session in calendar.sessions)
     opens, closes = zip(*intervals, strict=True)
-    return Sessions(market, opens, closes, days, _offsets(ZONES[market], begin, end), begin, end)
+    return TradingHours(market, opens, closes, days, _offsets(ZONES[market], begin, end), begin, end)
 
 
 def _parts(row: Any) -> list[tuple[datetime, datetime]]:

@@ -10,7 +10,7 @@ from datetime import date, datetime, timedelta
 from enum import StrEnum
 
 
-class Phase(StrEnum):
+class ExchangePhase(StrEnum):
     """The state of an exchange."""
 
     TRADING = "trading"
@@ -19,7 +19,12 @@ class Phase(StrEnum):
     UNKNOWN = "unknown"
 
 
-PHASE_SECONDS = {Phase.TRADING: 300, Phase.AFTER_HOURS: 1800, Phase.CLOSED: 3600, Phase.UNKNOWN: 300}
+PHASE_SECONDS = {
+    ExchangePhase.TRADING: 300,
+    ExchangePhase.AFTER_HOURS: 1800,
+    ExchangePhase.CLOSED: 3600,
+    ExchangePhase.UNKNOWN: 300,
+}
 """After hours is the rest of a trading day, including lunch. Closed is weekends and holidays, by local date. Unknown is
 a weekday that the calendar does not cover; the exchange may be trading."""
 
@@ -33,7 +38,7 @@ JITTER = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class Sessions:
+class TradingHours:
     """An exchange's trading hours as sorted half-open intervals. A lunch break separates two intervals.
 
     Attributes:
@@ -56,15 +61,15 @@ class Sessions:
         place = bisect_right(self.offsets, now, key=lambda pair: pair[0]) - 1
         return (now + self.offsets[max(place, 0)][1]).date()
 
-    def phase(self, now: datetime) -> Phase:
+    def phase(self, now: datetime) -> ExchangePhase:
         """Return the exchange's state."""
         place = bisect_right(self.opens, now) - 1
         if place >= 0 and now < self.closes[place]:
-            return Phase.TRADING
+            return ExchangePhase.TRADING
         day = self.local_date(now)
         if not self.may_trade(day):
-            return Phase.CLOSED
-        return Phase.AFTER_HOURS if self.covers(day) else Phase.UNKNOWN
+            return ExchangePhase.CLOSED
+        return ExchangePhase.AFTER_HOURS if self.covers(day) else ExchangePhase.UNKNOWN
 
     def covers(self, day: date) -> bool:
         """Return whether the calendar says if the exchange trades on a local date."""
@@ -95,7 +100,7 @@ class Sessions:
         return sum(parts)
 
 
-def session_seconds(sessions: Sessions, now: datetime) -> float:
+def session_seconds(sessions: TradingHours, now: datetime) -> float:
     """Choose a TTL by the exchange's state.
 
     The TTL ends soon after the next opening. Otherwise a value stored just before it would be served for half an hour.
@@ -103,8 +108,8 @@ def session_seconds(sessions: Sessions, now: datetime) -> float:
     phase = sessions.phase(now)
     seconds = float(PHASE_SECONDS[phase])
     opens = sessions.next_open(now)
-    if phase is not Phase.TRADING and opens is not None:
-        seconds = min(seconds, (opens - now).total_seconds() + PHASE_SECONDS[Phase.TRADING])
+    if phase is not ExchangePhase.TRADING and opens is not None:
+        seconds = min(seconds, (opens - now).total_seconds() + PHASE_SECONDS[ExchangePhase.TRADING])
     return seconds
 
 
@@ -131,7 +136,7 @@ def volatility_seconds(volatility: float | None) -> float:
 
 def time_to_live(
     base: float,
-    sessions: Sessions | None,
+    sessions: TradingHours | None,
     now: datetime,
     volatility: float | None = None,
     *,

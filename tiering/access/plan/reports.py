@@ -31,7 +31,7 @@ COUNT_MAX = 10**12
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class ClientReport:
     """One client's activity since its last report.
 
     Attributes:
@@ -49,7 +49,7 @@ class Report:
         return json.dumps({"reads": self.reads, "errors": self.errors, "times": self.times}, separators=(",", ":"))
 
 
-def parse_report(text: str) -> Report | None:
+def parse_report(text: str) -> ClientReport | None:
     """Parse a report; None if it is malformed."""
     try:
         raw = json.loads(text)
@@ -60,7 +60,7 @@ def parse_report(text: str) -> Report | None:
         }
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None
-    return Report(reads, errors, times)
+    return ClientReport(reads, errors, times)
 
 
 def _counts(raw: Any) -> dict[str, int]:
@@ -77,7 +77,7 @@ def _count(raw: Any) -> int:
     return raw
 
 
-def sum_up(reports: Iterable[tuple[float, Report]], now: float) -> dict[Series, float]:
+def sum_up(reports: Iterable[tuple[float, ClientReport]], now: float) -> dict[Series, float]:
     """Aggregate recent (Unix time, report) pairs into metrics. Ratios and percentiles without data are omitted."""
     recent = [(at, report) for at, report in reports if now - at <= SHARE_SECONDS]
     last, whole = _sum([one for at, one in recent if now - at <= RATE_SECONDS]), _sum([one for _, one in recent])
@@ -102,13 +102,13 @@ def sum_up(reports: Iterable[tuple[float, Report]], now: float) -> dict[Series, 
     return found
 
 
-def _calls(report: Report) -> int:
+def _calls(report: ClientReport) -> int:
     """Count the calls: reads by key, plus the timed calls of all other paths."""
     others = (steps for name, steps in report.times.items() if name != "hot" and not name.startswith(DATABASE))
     return sum(report.reads.values()) + sum(sum(steps.values()) for steps in others)
 
 
-def _sum(reports: Iterable[Report]) -> Report:
+def _sum(reports: Iterable[ClientReport]) -> ClientReport:
     reads: Counter[str] = Counter()
     errors: Counter[str] = Counter()
     times: dict[str, Counter[int]] = {}
@@ -117,4 +117,4 @@ def _sum(reports: Iterable[Report]) -> Report:
         errors.update(report.errors)
         for name, steps in report.times.items():
             times.setdefault(name, Counter()).update(steps)
-    return Report(reads, errors, times)
+    return ClientReport(reads, errors, times)

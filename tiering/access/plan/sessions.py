@@ -54,7 +54,7 @@ def keys_of(user: str) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Shift:
+class SessionRangeMove:
     """The move of one user range and its slot between two masters. `load` is in the unit that was measured."""
 
     number: int
@@ -66,7 +66,7 @@ class Shift:
 
 def plan_rebalance(
     owners: Sequence[str], loads: Sequence[float], others: Mapping[str, float], tolerance: float = TOLERANCE
-) -> tuple[Shift, ...]:
+) -> tuple[SessionRangeMove, ...]:
     """Choose few ranges to move so that no master's load exceeds the mean by more than the fraction `tolerance`.
 
     Ranges are taken from the ends of a master's runs, preferably next to the target's, to keep runs few and long.
@@ -86,7 +86,7 @@ def plan_rebalance(
         total[busiest] -= loads[number]
         total[idlest] += loads[number]
     return tuple(
-        Shift(number, slot_of(tags()[number]), old, new, loads[number])
+        SessionRangeMove(number, slot_of(tags()[number]), old, new, loads[number])
         for number, (old, new) in enumerate(zip(owners, planned, strict=True))
         if old != new
     )

@@ -14,7 +14,7 @@ from enum import StrEnum
 from statistics import fmean
 
 from tiering.access.plan.calendars import ZONES, local_date
-from tiering.access.plan.freshness import Phase, Sessions
+from tiering.access.plan.freshness import ExchangePhase, TradingHours
 
 
 class Mode(StrEnum):
@@ -32,7 +32,7 @@ HOURS = {Mode.PRE_MARKET: time(8), Mode.ACTIVE: time(9, 30), Mode.POPULAR: time(
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class WarmingLoad:
     """What a mode loads.
 
     Attributes:
@@ -47,13 +47,15 @@ class Load:
 
 LOADS = {
     # The first reads of the day: yesterday's bars, this morning's news, and per-user lists.
-    Mode.PRE_MARKET: Load(("price", "quote", "ohlcv", "tech", "news", "sentiment", "watchlist", "prefs"), days=(-1, 0)),
+    Mode.PRE_MARKET: WarmingLoad(
+        ("price", "quote", "ohlcv", "tech", "news", "sentiment", "watchlist", "prefs"), days=(-1, 0)
+    ),
     # What changes with the first trades.
-    Mode.ACTIVE: Load(("price", "quote", "volume", "tech"), is_active_only=True),
-    Mode.POPULAR: Load(("price", "quote", "volume", "ohlcv", "tech", "news", "sentiment")),
+    Mode.ACTIVE: WarmingLoad(("price", "quote", "volume", "tech"), is_active_only=True),
+    Mode.POPULAR: WarmingLoad(("price", "quote", "volume", "ohlcv", "tech", "news", "sentiment")),
     # End-of-day data for reports.
-    Mode.SUMMARIES: Load(("summary", "ohlcv", "sentiment")),
-    Mode.PREDICTED: Load(()),
+    Mode.SUMMARIES: WarmingLoad(("summary", "ohlcv", "sentiment")),
+    Mode.PREDICTED: WarmingLoad(()),
 }
 
 OWN = ("watchlist", "prefs")
@@ -86,9 +88,9 @@ UNLIMITED = 1 << 62
 # -- when ----------------------------------------------------------------------------------------------------
 
 
-def closed(market: str, sessions: Sessions | None, now: datetime) -> str:
+def closed(market: str, sessions: TradingHours | None, now: datetime) -> str:
     """Return why warming is skipped today. Empty on a trading day, or if the market has no calendar."""
-    if sessions is None or sessions.phase(now) is not Phase.CLOSED:
+    if sessions is None or sessions.phase(now) is not ExchangePhase.CLOSED:
         return ""
     today = sessions.local_date(now)
     coming = min((day for day in sessions.days if day > today), default=None)
@@ -102,7 +104,7 @@ def mode_at(market: str, now: datetime) -> Mode:
     return max((mode for mode, hour in HOURS.items() if hour <= local), key=HOURS.__getitem__, default=Mode.PRE_MARKET)
 
 
-def days_of(mode: Mode, market: str, sessions: Sessions | None, now: datetime) -> tuple[date, ...]:
+def days_of(mode: Mode, market: str, sessions: TradingHours | None, now: datetime) -> tuple[date, ...]:
     """List the dates whose keys a mode loads: today, and possibly the previous trading day, if that is known."""
     today = local_date(market, now)
     if sessions is not None and not sessions.covers(today):
@@ -116,7 +118,7 @@ def days_of(mode: Mode, market: str, sessions: Sessions | None, now: datetime) -
 
 
 @dataclass(frozen=True, slots=True)
-class Interest:
+class MarketInterest:
     """The demand in one market.
 
     Attributes:
@@ -144,7 +146,7 @@ class WantedKey:
     why: str
 
 
-def popular_symbols(interest: Interest, *, is_active_only: bool = False) -> list[tuple[str, float, str]]:
+def popular_symbols(interest: MarketInterest, *, is_active_only: bool = False) -> list[tuple[str, float, str]]:
     """List the top SYMBOLS_MAX symbols as (symbol, reads per day, reason)."""
     known = interest.reads.keys() | interest.holders.keys()
     if not is_active_only:
@@ -161,7 +163,7 @@ def popular_symbols(interest: Interest, *, is_active_only: bool = False) -> list
     return sorted(symbols, key=lambda item: (-item[1], item[0]))[:SYMBOLS_MAX]
 
 
-def wanted_keys(mode: Mode, market: str, days: Sequence[date], interest: Interest) -> Iterator[WantedKey]:
+def wanted_keys(mode: Mode, market: str, days: Sequence[date], interest: MarketInterest) -> Iterator[WantedKey]:
     """List the keys that a mode may load. `choose` decides which of them are worth their memory."""
     load = LOADS[mode]
     for symbol, daily_reads, why in popular_symbols(interest, is_active_only=load.is_active_only):
@@ -178,7 +180,7 @@ def wanted_keys(mode: Mode, market: str, days: Sequence[date], interest: Interes
             yield WantedKey(kind, (user,), actions, f"its user is active {actions:.0f} times a day")
 
 
-def _other_parts(kind: str, market: str, days: Sequence[date], interest: Interest) -> Iterable[tuple[str, ...]]:
+def _other_parts(kind: str, market: str, days: Sequence[date], interest: MarketInterest) -> Iterable[tuple[str, ...]]:
     """List the parts that follow the symbol in keys of a kind; none for kinds without a symbol."""
     if kind in ("price", "volume"):
         return [()]
@@ -195,7 +197,7 @@ def _other_parts(kind: str, market: str, days: Sequence[date], interest: Interes
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class WarmingCandidate:
     """A key that could be loaded now.
 
     Attributes:
@@ -217,7 +219,7 @@ class Candidate:
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class WarmingChoice:
     """The decision on a candidate.
 
     Attributes:
@@ -225,7 +227,7 @@ class Choice:
         left_out: why it is skipped; empty if it is loaded.
     """
 
-    candidate: Candidate
+    candidate: WarmingCandidate
     size_bytes: int
     left_out: str = ""
 
@@ -253,17 +255,17 @@ def free_bytes(used_bytes: int, limit_bytes: int, cold_share: float) -> int:
 
 
 def choose(
-    candidates: Iterable[Candidate], capacity: Mapping[str, int], budget: int, sizes: Mapping[str, float]
-) -> tuple[list[Choice], list[Choice]]:
+    candidates: Iterable[WarmingCandidate], capacity: Mapping[str, int], budget: int, sizes: Mapping[str, float]
+) -> tuple[list[WarmingChoice], list[WarmingChoice]]:
     """Split candidates into those to load, by expected hits per byte, and those to skip.
 
     `capacity` maps each server to its free bytes, and `sizes` each measured kind to its mean entry size.
     """
-    sized = [Choice(candidate, candidate.size_bytes or _size(candidate.kind, sizes)) for candidate in candidates]
+    sized = [WarmingChoice(candidate, candidate.size_bytes or _size(candidate.kind, sizes)) for candidate in candidates]
     sized.sort(key=lambda choice: (-choice.candidate.probability / choice.size_bytes, choice.candidate.key))
     free, left = dict(capacity), budget
-    taken: list[Choice] = []
-    others: list[Choice] = []
+    taken: list[WarmingChoice] = []
+    others: list[WarmingChoice] = []
     for choice in sized:
         server, adds = choice.candidate.server, choice.adds_bytes
         if adds > left:
@@ -285,16 +287,18 @@ def mean_sizes(measured: Mapping[str, Sequence[int]]) -> dict[str, float]:
     return {kind: fmean(sizes) if sizes else _size(kind, {}) for kind, sizes in measured.items()}
 
 
-def next_round(taken: Sequence[Choice], budget: int, sizes: Mapping[str, float], count: int) -> list[Choice]:
+def next_round(
+    taken: Sequence[WarmingChoice], budget: int, sizes: Mapping[str, float], count: int
+) -> list[WarmingChoice]:
     """Take the next batch from the front. After it is loaded and measured, the caller runs `choose` again.
 
     A batch adds at most half of the budget, in case sizes were underestimated. Unmeasured kinds go first, one key each.
     """
-    unmeasured: dict[str, Choice] = {}
+    unmeasured: dict[str, WarmingChoice] = {}
     for choice in taken:
         if choice.candidate.kind not in sizes:
             unmeasured.setdefault(choice.candidate.kind, choice)
-    chosen: list[Choice] = []
+    chosen: list[WarmingChoice] = []
     added = 0
     for choice in unmeasured.values() or taken[:count]:
         added += choice.adds_bytes

@@ -12,8 +12,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tiering import errors
-from tiering.access.preload.plan.habits import SLOTS, DayReads, Flags, Floats, Habits, Ints
-from tiering.access.preload.plan.model import PROBABILITY_MIN, Model, Scores, is_absent, may_be_read, simple_rules
+from tiering.access.preload.plan.habits import SLOTS, DayReads, Flags, Floats, Ints, ReadHabits
+from tiering.access.preload.plan.model import (
+    PROBABILITY_MIN,
+    ModelScores,
+    PreloadModel,
+    is_absent,
+    may_be_read,
+    simple_rules,
+)
 from tiering.model.text import plural
 
 Lives = Callable[[date, int], Ints]
@@ -36,7 +43,7 @@ class NothingToLearn(errors.PermanentError):
     """The read log is too short, or has nothing predictable."""
 
 
-def described(habits: Habits, day: DayReads, lives: Lives, slots: Sequence[int]) -> Iterator[tuple[Floats, Flags]]:
+def described(habits: ReadHabits, day: DayReads, lives: Lives, slots: Sequence[int]) -> Iterator[tuple[Floats, Flags]]:
     """Replay a day. For the given slots, yield each key's features and whether it was read within its TTL."""
     following = _next_reads(day, len(habits.symbol_of))
     wanted = set(slots)
@@ -64,7 +71,7 @@ def busy_slots(day: DayReads) -> list[int]:
     return list(range(int(day.slot[0]), int(day.slot[-1]) + 1)) if len(day.slot) else []
 
 
-def fit(habits: Habits, days: Sequence[DayReads], lives: Lives, seed: int) -> tuple[Model, Scores]:
+def fit(habits: ReadHabits, days: Sequence[DayReads], lives: Lives, seed: int) -> tuple[PreloadModel, ModelScores]:
     """Train, calibrate and evaluate on consecutive periods of trading days. Updates `habits` with all days.
 
     Raises:
@@ -100,7 +107,7 @@ def _joined(parts: Sequence[tuple[Floats, Flags]]) -> tuple[Floats, Flags]:
     return np.concatenate([features for features, _ in parts]), np.concatenate([was_read for _, was_read in parts])
 
 
-def _trained(training: tuple[Floats, Flags], calibrating: tuple[Floats, Flags], seed: int) -> Model:
+def _trained(training: tuple[Floats, Flags], calibrating: tuple[Floats, Flags], seed: int) -> PreloadModel:
     from sklearn.ensemble import HistGradientBoostingClassifier  # deferred: the import takes a second
     from sklearn.isotonic import IsotonicRegression
     from threadpoolctl import threadpool_limits
@@ -116,10 +123,10 @@ def _trained(training: tuple[Floats, Flags], calibrating: tuple[Floats, Flags], 
         sums = trees.decision_function(calibrating[0])
     rising = IsotonicRegression(y_min=0.0, y_max=1.0, out_of_bounds="clip").fit(sums, calibrating[1])
     arrays = {"scores": rising.X_thresholds_, "probabilities": rising.y_thresholds_}
-    return Model.restored(exported(trees).arrays() | arrays)
+    return PreloadModel.restored(exported(trees).arrays() | arrays)
 
 
-def exported(trees: object) -> Model:
+def exported(trees: object) -> PreloadModel:
     """Convert a fitted HistGradientBoostingClassifier into an uncalibrated Model."""
     nodes = [predictor[0].nodes for predictor in trees._predictors]  # type: ignore[attr-defined]
     width = max(map(len, nodes))
@@ -134,10 +141,10 @@ def exported(trees: object) -> Model:
         value[place, : len(tree)] = tree["value"]
     base = np.array([float(trees._baseline_prediction.item())])  # type: ignore[attr-defined]
     line = np.linspace(-8.0, 8.0, 65)
-    return Model(feature, threshold, left, right, value, base, line, 1 / (1 + np.exp(-line)))
+    return PreloadModel(feature, threshold, left, right, value, base, line, 1 / (1 + np.exp(-line)))
 
 
-def compare(model: Model, evaluating: Sequence[tuple[Floats, Flags]]) -> Scores:
+def compare(model: PreloadModel, evaluating: Sequence[tuple[Floats, Flags]]) -> ModelScores:
     """Score the model against two baselines. In each slot, all three pick the same number of uncached keys."""
     loads, hits = 0, np.zeros(3)
     for features, was_read in evaluating:
@@ -149,4 +156,4 @@ def compare(model: Model, evaluating: Sequence[tuple[Floats, Flags]]) -> Scores:
         hits[0] += was_read[sure].sum()
         for place, rule in enumerate(simple_rules(features), 1):
             hits[place] += was_read[np.argsort(-rule, kind="stable")[:count]].sum()
-    return Scores(loads, *(float(hit / max(loads, 1)) for hit in hits))
+    return ModelScores(loads, *(float(hit / max(loads, 1)) for hit in hits))

@@ -14,7 +14,7 @@ from functools import cached_property
 import numpy as np
 
 from tiering.access.plan.calendars import ZONES, sessions_for
-from tiering.access.plan.freshness import JITTER, Sessions, time_to_live
+from tiering.access.plan.freshness import JITTER, TradingHours, time_to_live
 from tiering.access.plan.keys import KINDS, SHARED, Kind
 from tiering.access.preload.plan.habits import LIVES_MAX, SLOT_SECONDS, Ints
 
@@ -22,14 +22,14 @@ TODAY, BEFORE = "today", "before"
 _KINDS = {kind.name: kind for kind in KINDS if kind.name in SHARED}
 
 
-def open_days(market: str, day: date) -> Sessions:
+def open_days(market: str, day: date) -> TradingHours:
     """Return a market's sessions around a day."""
     sessions = sessions_for(market, datetime.combine(day, time(12), ZONES[market]))
     assert sessions is not None
     return sessions
 
 
-def day_before(sessions: Sessions, day: date) -> date:
+def day_before(sessions: TradingHours, day: date) -> date:
     """Return the trading day before a date."""
     return max((known for known in sessions.days if known < day), default=day - timedelta(days=1))
 
@@ -61,14 +61,14 @@ def symbol_of(habit: str) -> str:
     return habit.split(":", 2)[1]
 
 
-def seconds_of(kind: Kind, is_over: bool, sessions: Sessions, now: datetime) -> float:
+def seconds_of(kind: Kind, is_over: bool, sessions: TradingHours, now: datetime) -> float:
     """Return the mean TTL of an entry loaded now. Trading hours do not shorten the TTL of a past day's entry."""
     by_session = kind.by_session and not is_over
     return time_to_live(kind.seconds, sessions if by_session else None, now) * (1 - JITTER / 2)
 
 
 @dataclass(frozen=True)
-class Lives:
+class SlotTtls:
     """The TTLs of entries in slots, by the day and slot of loading. This is the horizon of training and prediction."""
 
     habits: Sequence[str]

@@ -28,10 +28,17 @@ from tiering import errors
 from tiering.access.plan.calendars import ZONES
 from tiering.access.preload import fit
 from tiering.access.preload import reads as read_log
-from tiering.access.preload.keys import Lives, day_before, key_of, open_days, symbol_of
-from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, Habits
-from tiering.access.preload.plan.model import PROBABILITY_MIN, Model, Prediction, Scores, may_be_read, rejection_reason
-from tiering.access.preload.reads import Index
+from tiering.access.preload.keys import SlotTtls, day_before, key_of, open_days, symbol_of
+from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, ReadHabits
+from tiering.access.preload.plan.model import (
+    PROBABILITY_MIN,
+    KeyPrediction,
+    ModelScores,
+    PreloadModel,
+    may_be_read,
+    rejection_reason,
+)
+from tiering.access.preload.reads import HabitIndex
 from tiering.model.text import plural
 from tiering.stores.limits import fetch_bytes, gunzip, over_limit, parse_json
 from tiering.stores.opening import Stores
@@ -50,7 +57,7 @@ Arrays = Mapping[str, NDArray[Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class Trained:
+class TrainingResult:
     """The result of a training run, stored as its manifest.
 
     Attributes:
@@ -65,7 +72,7 @@ class Trained:
     market: str
     days: int
     refusal: str
-    scores: Scores | None = None
+    scores: ModelScores | None = None
     model: str = ""
     habits: str = ""
     until: date | None = None
@@ -83,7 +90,7 @@ class Trained:
         )
 
 
-def train(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0) -> Trained:
+def train(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0) -> TrainingResult:
     """Train on the log's complete days, evaluate on the last ones, and deploy the model if it beats the baselines.
 
     Raises:
@@ -94,17 +101,19 @@ def train(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0)
     days = [day for day in read_log.load(stores, market, now - HISTORY) if day.day < today]
     index = read_log.make_index(market, days, HABITS_MAX, READERS_MAX)
     symbols = {name: number for number, name in enumerate(sorted(set(map(symbol_of, index.habits))))}
-    habits = Habits(np.array([symbols[symbol_of(name)] for name in index.habits], np.int64), len(index.readers))
+    habits = ReadHabits(np.array([symbols[symbol_of(name)] for name in index.habits], np.int64), len(index.readers))
     numbered = [read_log.numbered(market, day, index) for day in days]
     try:
-        model, scores = fit.fit(habits, numbered, Lives(index.habits, market), seed)
+        model, scores = fit.fit(habits, numbered, SlotTtls(index.habits, market), seed)
     except fit.NothingToLearn as exc:
-        return Trained(now, market, len(days), exc.cause)
-    trained = Trained(now, market, len(days), rejection_reason(scores), scores, until=today)
+        return TrainingResult(now, market, len(days), exc.cause)
+    trained = TrainingResult(now, market, len(days), rejection_reason(scores), scores, until=today)
     return deploy(stores, trained, index, habits, model)
 
 
-def deploy(stores: Stores, trained: Trained, index: Index, habits: Habits, model: Model) -> Trained:
+def deploy(
+    stores: Stores, trained: TrainingResult, index: HabitIndex, habits: ReadHabits, model: PreloadModel
+) -> TrainingResult:
     """Store a training run. If its model was rejected, the previous model stays in effect with the new habits."""
     try:
         last = show(stores)
@@ -185,7 +194,7 @@ def _array(data: bytes) -> NDArray[Any]:
     return np.frombuffer(data, dtype, offset=file.tell()).reshape(shape, order="F" if is_by_column else "C").copy()
 
 
-def show(stores: Stores) -> Trained | None:
+def show(stores: Stores) -> TrainingResult | None:
     """Return the newest manifest; None if no training has run. Raises CorruptCopy if it is malformed."""
     keys = [stat.key for stat in stores.objects.list(f"{PREFIX}manifest-")]
     if not keys:
@@ -194,18 +203,18 @@ def show(stores: Stores) -> Trained | None:
     return parse_trained(data, stores.location(keys[-1]))
 
 
-def parse_trained(data: bytes, subject: str) -> Trained:
+def parse_trained(data: bytes, subject: str) -> TrainingResult:
     """Parse a manifest. Raises CorruptCopy if it is malformed."""
     body = parse_json(data, "load", subject, _HINT)
     try:
         body["now"], body["until"] = datetime.fromisoformat(body["now"]), date.fromisoformat(body["until"])
-        body["scores"], body["features"] = Scores(**body["scores"]), tuple(body["features"])
-        return Trained(**body)
+        body["scores"], body["features"] = ModelScores(**body["scores"]), tuple(body["features"])
+        return TrainingResult(**body)
     except (ValueError, TypeError, KeyError, AttributeError) as exc:
         raise errors.CorruptCopy("load", subject, f"not a manifest: {exc}", _HINT) from exc
 
 
-def predict(stores: Stores, now: datetime, *, least: float = PROBABILITY_MIN) -> tuple[Prediction, ...]:
+def predict(stores: Stores, now: datetime, *, least: float = PROBABILITY_MIN) -> tuple[KeyPrediction, ...]:
     """Predict the keys that would be read within their TTL if loaded now, most likely first, down to `least`.
 
     Returns nothing if no model is deployed. If Redis is down, the prediction lacks the most recent reads.
@@ -221,9 +230,9 @@ def predict(stores: Stores, now: datetime, *, least: float = PROBABILITY_MIN) ->
     assert trained.until is not None
     kept = _get(stores, trained.habits, trained.sha256[trained.habits])
     try:
-        model = Model.restored(_get(stores, trained.model, trained.sha256[trained.model]))
-        habits = Habits.restored(kept)
-        index = Index(tuple(kept["names"].tobytes().decode().split("\n")), tuple(kept["readers"].tolist()))
+        model = PreloadModel.restored(_get(stores, trained.model, trained.sha256[trained.model]))
+        habits = ReadHabits.restored(kept)
+        index = HabitIndex(tuple(kept["names"].tobytes().decode().split("\n")), tuple(kept["readers"].tolist()))
         if (len(index.habits), len(index.readers)) != habits.coming.shape[::-1]:
             raise ValueError("the numbers of names and habits differ")
     except (ValueError, KeyError) as exc:
@@ -233,18 +242,20 @@ def predict(stores: Stores, now: datetime, *, least: float = PROBABILITY_MIN) ->
     _catch_up(stores, trained, habits, index, now, slot)
     sessions = open_days(trained.market, local.date())
     is_open = sessions.may_trade(local.date())
-    features = habits.features(slot, is_open, Lives(index.habits, trained.market)(local.date(), slot))
+    features = habits.features(slot, is_open, SlotTtls(index.habits, trained.market)(local.date(), slot))
     rows = np.flatnonzero(may_be_read(features))
     probability = model.predict(features[rows])
     before = day_before(sessions, local.date())
     return tuple(
-        Prediction(key_of(index.habits[rows[place]], local.date(), before), float(probability[place]))
+        KeyPrediction(key_of(index.habits[rows[place]], local.date(), before), float(probability[place]))
         for place in np.argsort(-probability, kind="stable")
         if probability[place] > least
     )
 
 
-def _catch_up(stores: Stores, trained: Trained, habits: Habits, index: Index, now: datetime, slot: int) -> None:
+def _catch_up(
+    stores: Stores, trained: TrainingResult, habits: ReadHabits, index: HabitIndex, now: datetime, slot: int
+) -> None:
     """Update the habits with the reads since training, up to the start of `slot`."""
     try:
         read_log.collect(stores)

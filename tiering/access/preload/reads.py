@@ -36,7 +36,7 @@ _LAST = b"last entry"
 
 
 @dataclass(frozen=True, slots=True)
-class Read:
+class DayOfReads:
     """The reads of one exchange day, as columns of equal length in time order. `key` indexes `keys`."""
 
     day: date
@@ -66,7 +66,7 @@ def collect(stores: Stores) -> int:
     return count
 
 
-def _keep(stores: Stores, first: str, last: str, minutes: Iterable[reads.Minute]) -> str:
+def _keep(stores: Stores, first: str, last: str, minutes: Iterable[reads.MinuteOfReads]) -> str:
     """Write entries as one object. Return the last entry ID in that object, which another run may have written."""
     milliseconds, _, number = first.partition("-")
     key = f"{PREFIX}{int(milliseconds):015d}-{int(number):06d}.parquet"
@@ -80,7 +80,7 @@ def _keep(stores: Stores, first: str, last: str, minutes: Iterable[reads.Minute]
     return last
 
 
-def _table(minutes: Iterable[reads.Minute]) -> pa.Table:
+def _table(minutes: Iterable[reads.MinuteOfReads]) -> pa.Table:
     rows = [
         (minute.at, key, reader, count)
         for minute in minutes
@@ -116,7 +116,7 @@ def parse_log(data: bytes, subject: str) -> pa.Table:
     return table
 
 
-def load(stores: Stores, market: str, since: datetime) -> list[Read]:
+def load(stores: Stores, market: str, since: datetime) -> list[DayOfReads]:
     """Load the log from `since` onwards, by exchange day. Days without reads are omitted."""
     # The last object that starts before `since` may contain later entries, so include it.
     listed = [stat.key for stat in stores.objects.list(PREFIX)]
@@ -136,7 +136,7 @@ def load(stores: Stores, market: str, since: datetime) -> list[Read]:
     return list(_by_day(market, at[order], keys, key, table["reader"].to_numpy()[order]))
 
 
-def _by_day(market: str, at: Ints, keys: Sequence[str], key: Ints, reader: Ints) -> Iterable[Read]:
+def _by_day(market: str, at: Ints, keys: Sequence[str], key: Ints, reader: Ints) -> Iterable[DayOfReads]:
     day = datetime.fromtimestamp(int(at[0]), UTC).astimezone(ZONES[market]).date()
     begin = 0
     while begin < len(at):
@@ -145,7 +145,9 @@ def _by_day(market: str, at: Ints, keys: Sequence[str], key: Ints, reader: Ints)
         end = int(np.searchsorted(at, datetime.combine(day, time(), ZONES[market]).timestamp()))
         if end > begin:
             part = slice(begin, end)
-            yield Read(day - timedelta(days=1), (at[part] - midnight).astype(np.int64), keys, key[part], reader[part])
+            yield DayOfReads(
+                day - timedelta(days=1), (at[part] - midnight).astype(np.int64), keys, key[part], reader[part]
+            )
         begin = end
 
 
@@ -153,14 +155,14 @@ def _by_day(market: str, at: Ints, keys: Sequence[str], key: Ints, reader: Ints)
 
 
 @dataclass(frozen=True, slots=True)
-class Index:
+class HabitIndex:
     """The numbering of habits and readers. Reader 0 stands for all readers without their own number."""
 
     habits: tuple[str, ...]
     readers: tuple[int, ...]
 
 
-def make_index(market: str, days: Sequence[Read], habits_max: int, readers_max: int) -> Index:
+def make_index(market: str, days: Sequence[DayOfReads], habits_max: int, readers_max: int) -> HabitIndex:
     """Number the most frequent habits and readers."""
     habits: Counter[str] = Counter()
     readers: Counter[int] = Counter()
@@ -171,16 +173,16 @@ def make_index(market: str, days: Sequence[Read], habits_max: int, readers_max: 
         readers.update(dict(zip(*(part.tolist() for part in np.unique(day.reader, return_counts=True)), strict=True)))
     del readers[0]
     known = tuple(sorted(name for name, _ in habits.most_common(habits_max)))
-    return Index(known, (0, *(reader for reader, _ in readers.most_common(readers_max - 1))))
+    return HabitIndex(known, (0, *(reader for reader, _ in readers.most_common(readers_max - 1))))
 
 
-def _names(market: str, day: Read) -> list[str | None]:
+def _names(market: str, day: DayOfReads) -> list[str | None]:
     """Return each key's habit on that day."""
     before = day_before(open_days(market, day.day), day.day)
     return [habit_of(text, day.day, before) for text in day.keys]
 
 
-def numbered(market: str, day: Read, index: Index) -> DayReads:
+def numbered(market: str, day: DayOfReads, index: HabitIndex) -> DayReads:
     """Convert a day's reads into habit and reader numbers. Keys that are not in the index are dropped."""
     habits: Mapping[str | None, int] = {name: number for number, name in enumerate(index.habits)}
     readers = {reader: number for number, reader in enumerate(index.readers)}

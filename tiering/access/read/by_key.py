@@ -21,15 +21,15 @@ from functools import partial
 from typing import Any
 
 from tiering import errors
-from tiering.access.calendars import Calendars
+from tiering.access.calendars import CalendarCache
 from tiering.access.codec import decode, encode, encode_row
-from tiering.access.metrics import Metrics
+from tiering.access.metrics import ClientMetrics
 from tiering.access.plan.calendars import local_date
-from tiering.access.plan.freshness import PHASE_SECONDS, Phase, jittered, time_to_live
+from tiering.access.plan.freshness import PHASE_SECONDS, ExchangePhase, jittered, time_to_live
 from tiering.access.plan.keys import ROW, Key, market_of
 from tiering.access.read.flight import LoadResult, SharedLoad, SharedLoads
 from tiering.access.read.reads import ReadLog, reading_as
-from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.connection import CALL_SECONDS
 from tiering.access.stores.cache.entries import (
     FENCE,
@@ -37,12 +37,12 @@ from tiering.access.stores.cache.entries import (
     NOTHING,
     VALUE,
     CacheEntry,
-    Lease,
+    FillLease,
     new_token,
     pack_header,
     stamp_of,
 )
-from tiering.access.stores.cache.trust import Trust
+from tiering.access.stores.cache.trust import CacheTrust
 from tiering.access.stores.fair_timeout import FairTimeout
 
 Load = Callable[[], Awaitable[Any]]
@@ -91,7 +91,9 @@ class Answer:
 class KeyReader:
     """The read path for keys. Bound to one event loop."""
 
-    def __init__(self, cache: Cache, trust: Trust, metrics: Metrics, budgets: Budgets, calendars: Calendars) -> None:
+    def __init__(
+        self, cache: CacheClient, trust: CacheTrust, metrics: ClientMetrics, budgets: Budgets, calendars: CalendarCache
+    ) -> None:
         self._calendars = calendars
         self._cache, self._trust, self._metrics, self._budgets = cache, trust, metrics, budgets
         self.log = ReadLog(cache)
@@ -270,7 +272,7 @@ class KeyReader:
         self, shared: SharedLoad, *, key: Key, load: Load, lease_timeout: float, entry: CacheEntry | None
     ) -> LoadResult:
         """Load a value from the database, and cache it unless it was written in the meantime."""
-        lease = Lease(new_token())
+        lease = FillLease(new_token())
         epoch, has_lease = 0, False
         if (entry is None or entry.state != FENCE) and await self._trust.confirm(time.monotonic()):
             epoch = self._trust.epoch
@@ -299,7 +301,7 @@ class KeyReader:
         except errors.StoreUnavailable:
             return LoadResult(value, is_current=False)
 
-    async def _lease(self, shared: SharedLoad, key: Key, lease: Lease, lease_timeout: float) -> CacheEntry | None:
+    async def _lease(self, shared: SharedLoad, key: Key, lease: FillLease, lease_timeout: float) -> CacheEntry | None:
         """Acquire the key's lease. Return None on success, or else the value, fence or lease that the key holds."""
         deadline = time.monotonic() + LEASE_WAIT_SECONDS
         wait = 0.001
@@ -382,7 +384,7 @@ class KeyReader:
             market = market_of(key)
             sessions = self._calendars.sessions(market, now)
             if sessions is None and self._calendars.has(market):  # still being built: assume trading hours
-                base = min(base, PHASE_SECONDS[Phase.TRADING])
+                base = min(base, PHASE_SECONDS[ExchangePhase.TRADING])
         volatility = self._volatility.get(key.part("symbol"))
         # Unknown volatility does not shorten the TTL.
         by_volatility = kind.by_volatility and volatility is not None

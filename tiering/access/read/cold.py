@@ -20,13 +20,13 @@ import pyarrow.compute as pc
 from tiering import errors
 from tiering.access.blocking import StoreThreads, Wait
 from tiering.access.column_types import ColumnType
-from tiering.access.directory import Directory, Shape
-from tiering.access.read.documents import Documents
+from tiering.access.directory import DatasetDirectory, TableShape
+from tiering.access.read.documents import DocumentReader
 from tiering.access.read.fields import Document, of_documents
-from tiering.access.read.ranges import Range, steps
-from tiering.access.read.reconciled import Reconciled
+from tiering.access.read.ranges import RangeQuery, steps
+from tiering.access.read.reconciled import ReconciliationCheck
 from tiering.access.read.results import Form, in_form, is_for_arrow, of_tuples, typed_array
-from tiering.access.read.statements import Parameters, bindable
+from tiering.access.read.statements import StatementParameters, bindable
 from tiering.access.read.tables import rank
 from tiering.access.stores.driver_values import postgres_uuid
 from tiering.access.stores.mongo import pack_documents, unpack_documents
@@ -35,7 +35,7 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import EXACT_COLUMN, Dataset, Kind
 from tiering.model import Form as DatasetForm
 from tiering.query.engine import HALF_TYPED
-from tiering.query.stored import VALUES_AT_ONCE, Equality, Selection, read_rows
+from tiering.query.stored import VALUES_AT_ONCE, EqualityFilter, ResultSelection, read_rows
 from tiering.stores.limits import parse_json
 from tiering.stores.opening import Stores
 
@@ -43,22 +43,22 @@ _DESCRIPTION = b"tiering"
 """The key of a stored result's metadata: its dataset, and its columns with their types."""
 
 
-class Cold:
+class ColdReader:
     """The read path for all tiers. Bound to one event loop."""
 
     def __init__(
         self,
-        directory: Directory,
+        directory: DatasetDirectory,
         hot: AsyncPostgres,
-        documents: Documents,
-        reconciled: Reconciled,
+        documents: DocumentReader,
+        reconciled: ReconciliationCheck,
         threads: StoreThreads,
         seconds: float,
     ) -> None:
         self._directory, self._hot, self._documents = directory, hot, documents
         self._reconciled, self._threads, self._seconds = reconciled, threads, seconds
 
-    async def read(self, request: Range) -> pa.Table:
+    async def read(self, request: RangeQuery) -> pa.Table:
         """Read a range. With a limit, stop at the step that has enough rows.
 
         Raises:
@@ -83,16 +83,18 @@ class Cold:
         columns = [(c.name, c.declared) for c in shape.typed(request.columns)] if shape else request.columns
         return pa.concat_tables(parts).replace_schema_metadata({_DESCRIPTION: json.dumps([dataset.name, columns])})
 
-    async def _shape(self, dataset: Dataset, request: Range) -> Shape:
+    async def _shape(self, dataset: Dataset, request: RangeQuery) -> TableShape:
         """Read a table's current shape, and check that it has the columns of the request."""
         self._directory.forget_shape(dataset.name)
         shape = await self._directory.shape(dataset, self._seconds)
         shape.typed([*request.columns, *(name for name, _ in request.where)])
         return shape
 
-    def _read_table(self, dataset: Dataset, shape: Shape, request: Range, stores: Stores, wait: Wait) -> pa.Table:
-        server = _Server(self._hot, wait, self._seconds)
-        selection = Selection(
+    def _read_table(
+        self, dataset: Dataset, shape: TableShape, request: RangeQuery, stores: Stores, wait: Wait
+    ) -> pa.Table:
+        server = _TextInterpreter(self._hot, wait, self._seconds)
+        selection = ResultSelection(
             {column.name: column.declared for column in shape.typed(request.columns)},
             [server.equality(shape.by_name[name], wanted) for name, wanted in request.where],
             {key.name: partial(server.rank, key) for key in shape.tie_breakers(dataset)},
@@ -110,7 +112,9 @@ class Cold:
             )
         types = await self._types(dataset, dict(columns))
         return await self._threads.convert(
-            lambda wait: in_form(_Server(self._hot, wait, self._seconds).decoded(stored, types, as_arrow), form)
+            lambda wait: in_form(
+                _TextInterpreter(self._hot, wait, self._seconds).decoded(stored, types, as_arrow), form
+            )
         )
 
     def _described(self, stored: pa.Table) -> tuple[Dataset, Any]:
@@ -140,7 +144,7 @@ def unpacked(stored: pa.Table) -> list[Document]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Server:
+class _TextInterpreter:
     """The hot database, as the interpreter of values in text form. For use in a thread."""
 
     database: AsyncPostgres
@@ -151,9 +155,9 @@ class _Server:
         rows = self.wait(self.database.fetch(statement, *values, seconds=self.seconds, subject=column.name))
         return [row[0] for row in rows]
 
-    def equality(self, column: ColumnType, wanted: Sequence[Any]) -> Equality:
+    def equality(self, column: ColumnType, wanted: Sequence[Any]) -> EqualityFilter:
         """Translate a filter. A value that the hot tier rejects raises the same error here."""
-        parameters, texts = Parameters([[]]), None
+        parameters, texts = StatementParameters([[]]), None
         subject = f"(t::{column.plain})"
         statement = f"SELECT t FROM unnest($1::text[]) t WHERE {parameters.test(column, wanted, subject)}"
         values = bindable(column, wanted)
@@ -161,7 +165,7 @@ class _Server:
             self._fetch(column, statement, *parameters.values)
         else:
             texts = self._fetch(column, f"SELECT v::text FROM unnest($1::{column.base}[]) v", values)
-        return Equality(
+        return EqualityFilter(
             column.name,
             texts,
             len(values) < len(wanted),

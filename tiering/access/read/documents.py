@@ -15,9 +15,9 @@ from functools import partial
 from typing import Any
 
 from tiering.access.blocking import StoreThreads, Wait
-from tiering.access.directory import Directory, unit_at
+from tiering.access.directory import DatasetDirectory, unit_at
 from tiering.access.read.fields import Document, path_of, top_fields, value_at
-from tiering.access.read.ranges import ATTEMPTS_MAX, GROWTH, Range, in_the_lake, kept_changing
+from tiering.access.read.ranges import ATTEMPTS_MAX, GROWTH, RangeQuery, in_the_lake, kept_changing
 from tiering.access.stores.driver_values import sort_key
 from tiering.access.stores.mongo import AsyncDocuments, unpack_documents
 from tiering.model import Dataset, Kind, Tier, TimeFormat
@@ -32,7 +32,7 @@ IDS_AT_ONCE, BYTES_AT_ONCE = 20_000, 4 << 20
 _OBJECT_ID = re.compile(r"[0-9a-f]{24}")
 
 
-def conditions_of(dataset: Dataset, request: Range) -> list[dict[str, Any]]:
+def conditions_of(dataset: Dataset, request: RangeQuery) -> list[dict[str, Any]]:
     """Build a MongoDB filter for each item of `where`. A single value uses equality, or the operators that it has."""
     return [
         {name: list(values)}
@@ -42,13 +42,13 @@ def conditions_of(dataset: Dataset, request: Range) -> list[dict[str, Any]]:
     ]
 
 
-def documents_where(dataset: Dataset, request: Range) -> dict[str, Any]:
+def documents_where(dataset: Dataset, request: RangeQuery) -> dict[str, Any]:
     """Build the MongoDB filter of a request."""
     return {"$and": [time_filter(dataset, request.begin, request.end), *conditions_of(dataset, request)]}
 
 
 @dataclass
-class _Read:
+class _DocumentRead:
     """One attempt to read a range.
 
     Attributes:
@@ -57,7 +57,7 @@ class _Read:
     """
 
     dataset: Dataset
-    request: Range
+    request: RangeQuery
     seconds: float
     found: dict[Any, Document] = field(default_factory=dict)
     replaced: list[Any] = field(default_factory=list)
@@ -79,13 +79,15 @@ class _Read:
         return [key for _, key in keys[: self.request.limit or None]]
 
 
-class Documents:
+class DocumentReader:
     """The read path for documents. Bound to one event loop."""
 
-    def __init__(self, directory: Directory, hot: AsyncDocuments, warm: AsyncDocuments, threads: StoreThreads) -> None:
+    def __init__(
+        self, directory: DatasetDirectory, hot: AsyncDocuments, warm: AsyncDocuments, threads: StoreThreads
+    ) -> None:
         self._directory, self._hot, self._warm, self._threads = directory, hot, warm, threads
 
-    async def read(self, dataset: Dataset, request: Range, seconds: float, *, may_be_cold: bool) -> list[Document]:
+    async def read(self, dataset: Dataset, request: RangeQuery, seconds: float, *, may_be_cold: bool) -> list[Document]:
         """Return the matching documents in order, with at least the requested fields.
 
         Raises:
@@ -95,7 +97,7 @@ class Documents:
         """
         span = request.begin, request.end
         for _ in range(ATTEMPTS_MAX):
-            read = _Read(dataset, request, seconds)
+            read = _DocumentRead(dataset, request, seconds)
             position = await self._directory.audit_position(seconds)
             units = await self._directory.locations(dataset.name, *span, seconds)
             is_cold = any(unit.tier is Tier.COLD for unit in units)
@@ -115,7 +117,7 @@ class Documents:
                 return [read.found[key] for key in read.in_order()]
         raise kept_changing(dataset.name)
 
-    async def _find(self, read: _Read, tier: Tier, where: dict[str, Any]) -> list[Document]:
+    async def _find(self, read: _DocumentRead, tier: Tier, where: dict[str, Any]) -> list[Document]:
         """Read the visible documents of a tier. With a limit, read until the limit and all its ties are covered.
 
         The server sorts by time alone, which its indexes provide. It can do so only if all times are BSON dates.
@@ -138,7 +140,7 @@ class Documents:
     def _place(self, dataset: Dataset, tier: Tier) -> tuple[AsyncDocuments, str]:
         return (self._hot, dataset.hot_collection) if tier is Tier.HOT else (self._warm, f"warm_{dataset.name}")
 
-    async def _versions(self, read: _Read, tier: Tier, documents: Sequence[Document]) -> list[Document]:
+    async def _versions(self, read: _DocumentRead, tier: Tier, documents: Sequence[Document]) -> list[Document]:
         """Return the `_id` and time of a tier's versions of these documents."""
         store, collection = self._place(read.dataset, tier)
         fields, versions = top_fields(read.dataset, ["_id"]), []
@@ -146,13 +148,13 @@ class Documents:
             versions += await store.find(collection, {"_id": {"$in": ids}}, seconds=read.seconds, fields=fields)
         return versions
 
-    async def _not_in_hot(self, read: _Read, documents: Sequence[Document]) -> list[Document]:
+    async def _not_in_hot(self, read: _DocumentRead, documents: Sequence[Document]) -> list[Document]:
         """Drop the documents that have a hot version, whether or not that version matches the query."""
         newer = {sort_key(one["_id"]): one["_id"] for one in await self._versions(read, Tier.HOT, documents)}
         read.replaced += [own for key, own in newer.items() if key not in read.found]
         return [one for one in documents if sort_key(one["_id"]) not in newer] if newer else list(documents)
 
-    async def _not_in_warm(self, read: _Read, documents: Sequence[Document]) -> list[Document]:
+    async def _not_in_warm(self, read: _DocumentRead, documents: Sequence[Document]) -> list[Document]:
         """Drop the documents that have a warm version in any unit of the ledger."""
         versions = await self._versions(read, Tier.WARM, documents)
         if not versions:
@@ -161,7 +163,7 @@ class Documents:
         newer = {sort_key(one["_id"]) for one in versions if unit_at(units, read.time_of(one))}
         return [one for one in documents if sort_key(one["_id"]) not in newer]
 
-    def _add_cold(self, read: _Read, stores: Stores, wait: Wait) -> None:
+    def _add_cold(self, read: _DocumentRead, stores: Stores, wait: Wait) -> None:
         """Add the lake's matching documents, batch by batch. Runs in a thread."""
         dataset, request = read.dataset, read.request
         texts, conditions = _declared_texts(dataset, request), conditions_of(dataset, request)
@@ -178,7 +180,7 @@ class Documents:
                     read.add(wait(self._not_in_warm(read, wait(self._not_in_hot(read, documents)))))
 
 
-def _declared_texts(dataset: Dataset, request: Range) -> dict[str, list[str]]:
+def _declared_texts(dataset: Dataset, request: RangeQuery) -> dict[str, list[str]]:
     """Return the filters that the lake's text columns can decide. An ObjectId is hexadecimal text there."""
     names = {field.path: field.name for field in dataset.fields if field.kind is Kind.TEXT}
     return {

@@ -22,7 +22,7 @@ GROWTH = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
+class RangeQuery:
     """A query for a dataset's rows in `[begin, end)`, ordered by time and then by key.
 
     Attributes:
@@ -58,7 +58,7 @@ def make_range(
     columns: Sequence[str],
     newest_first: bool,
     limit: int,
-) -> Range:
+) -> RangeQuery:
     """Normalize a caller's arguments into a Range. Raises PermanentError for naive datetimes or a negative limit."""
     if begin.utcoffset() is None or end.utcoffset() is None:
         raise errors.PermanentError("read", dataset, "begin and end need a time zone", "Use datetime(…, tzinfo=UTC).")
@@ -69,14 +69,16 @@ def make_range(
         values = tuple(value) if isinstance(value, list | tuple | set | frozenset) else (value,)
         wanted.append((column, values))
     names = tuple(dict.fromkeys(columns))
-    return Range(dataset, begin.astimezone(UTC), end.astimezone(UTC), tuple(wanted), names, newest_first, int(limit))
+    return RangeQuery(
+        dataset, begin.astimezone(UTC), end.astimezone(UTC), tuple(wanted), names, newest_first, int(limit)
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class RangePart:
     """A part of a range, with the units in it that have left the hot tier."""
 
-    request: Range
+    request: RangeQuery
     units: Sequence[UnitLocation]
 
     @property
@@ -85,14 +87,14 @@ class Step:
         return any(unit.tier is Tier.COLD for unit in self.units)
 
 
-def steps(request: Range, locations: Sequence[UnitLocation]) -> Iterator[Step]:
+def steps(request: RangeQuery, locations: Sequence[UnitLocation]) -> Iterator[RangePart]:
     """Split a query with a limit into consecutive ranges, in reading order. Without a limit, there is one step.
 
     A step has units of one tier and storage class, and ends where the next unit starts. The rows before a cold unit
     are therefore read without the lake, and those before a unit in deep archive without a restore.
     """
     if not request.limit:
-        yield Step(request, locations)
+        yield RangePart(request, locations)
         return
     is_reversed, rest = request.newest_first, request
     taken: Sequence[UnitLocation] = ()
@@ -101,9 +103,9 @@ def steps(request: Range, locations: Sequence[UnitLocation]) -> Iterator[Step]:
         if rest.begin < edge < rest.end:
             older, newer = replace(rest, end=edge), replace(rest, begin=edge)
             part, rest = (newer, older) if is_reversed else (older, newer)
-            yield Step(part, taken)
+            yield RangePart(part, taken)
         taken = group
-    yield Step(rest, taken)
+    yield RangePart(rest, taken)
 
 
 def _groups(units: Sequence[UnitLocation]) -> Iterator[list[UnitLocation]]:

@@ -10,17 +10,17 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.access.blocking import StoreThreads
-from tiering.access.directory import Directory
-from tiering.access.metrics import Calls
+from tiering.access.directory import DatasetDirectory
+from tiering.access.metrics import CallCounter
 from tiering.access.read.by_key import Budgets
-from tiering.access.read.cold import Cold, unpacked
-from tiering.access.read.documents import Documents
+from tiering.access.read.cold import ColdReader, unpacked
+from tiering.access.read.documents import DocumentReader
 from tiering.access.read.fields import of_documents
-from tiering.access.read.ranges import Range, Step, in_the_lake, kept_changing, steps
-from tiering.access.read.reconciled import Reconciled
-from tiering.access.read.tables import OutdatedViewError, Tables, UndecodedRowError
-from tiering.access.read.tickets import Tickets
-from tiering.access.stores.cache.client import Cache
+from tiering.access.read.ranges import RangePart, RangeQuery, in_the_lake, kept_changing, steps
+from tiering.access.read.reconciled import ReconciliationCheck
+from tiering.access.read.tables import OutdatedViewError, TableReadPath, UndecodedRowError
+from tiering.access.read.tickets import TicketedReads
+from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres
@@ -33,29 +33,29 @@ Lake = Literal["ticket", "direct", "never"]
 read, whose result is cached, must not join a read that started before a write, and requests no restore."""
 
 
-class Reader:
+class RangeReader:
     """Reads ranges from any tier. Bound to one event loop. `postgres` and `mongo` are the hot and the warm store."""
 
     def __init__(
         self,
-        directory: Directory,
+        directory: DatasetDirectory,
         postgres: tuple[AsyncPostgres, AsyncPostgres],
         mongo: tuple[AsyncDocuments, AsyncDocuments],
         threads: StoreThreads,
-        cache: Cache,
+        cache: CacheClient,
         budgets: Budgets,
-        calls: Calls,
+        calls: CallCounter,
     ) -> None:
         self._directory, self._budgets, self._calls = directory, budgets, calls
-        self.tables = Tables(directory, *postgres)
-        self._documents = Documents(directory, *mongo, threads)
-        self._reconciled = Reconciled(directory, *postgres, *mongo, threads)
-        self._cold = Cold(directory, postgres[0], self._documents, self._reconciled, threads, budgets.cold)
-        self.tickets = Tickets(self._cold, cache)
+        self.tables = TableReadPath(directory, *postgres)
+        self._documents = DocumentReader(directory, *mongo, threads)
+        self._reconciled = ReconciliationCheck(directory, *postgres, *mongo, threads)
+        self._cold = ColdReader(directory, postgres[0], self._documents, self._reconciled, threads, budgets.cold)
+        self.tickets = TicketedReads(self._cold, cache)
         self._warned: set[str] = set()
 
     async def read(
-        self, request: Range, as_arrow: bool = False, budget: float | None = None, lake: Lake = "ticket"
+        self, request: RangeQuery, as_arrow: bool = False, budget: float | None = None, lake: Lake = "ticket"
     ) -> Any:
         """Return a range as dicts or as an Arrow table. With a limit, stop at the step that has enough rows.
 
@@ -76,7 +76,7 @@ class Reader:
             if lake == "direct" and any(unit.is_archived for unit in step.units):
                 cause = "its answer depends on units in deep archive, and a cache miss does not restore them"
                 raise errors.InDeepArchive("read", dataset.name, cause, "Use `read`, which requests the restore.")
-            parts.append(await self._read_step(dataset, Step(part, step.units), as_arrow, budget, lake))
+            parts.append(await self._read_step(dataset, RangePart(part, step.units), as_arrow, budget, lake))
             if 0 < request.limit <= sum(map(len, parts)):
                 break
         if dataset.form is Form.DOCUMENTS:
@@ -87,7 +87,9 @@ class Reader:
             raise kept_changing(dataset.name)
         return pa.concat_tables(parts) if as_arrow else [row for part in parts for row in part]
 
-    async def _read_step(self, dataset: Dataset, step: Step, as_arrow: bool, budget: float | None, lake: Lake) -> Any:
+    async def _read_step(
+        self, dataset: Dataset, step: RangePart, as_arrow: bool, budget: float | None, lake: Lake
+    ) -> Any:
         """Return the documents of a step, or its rows in their form."""
         request, seconds = step.request, budget or self._budgets.warm
         if not step.is_cold:
@@ -116,7 +118,7 @@ class Reader:
                 return unpacked(stored)
             return await self._cold.present(stored, "arrow" if as_arrow else "rows")
 
-    async def _read_directly(self, request: Range, seconds: float) -> pa.Table:
+    async def _read_directly(self, request: RangeQuery, seconds: float) -> pa.Table:
         try:
             async with FairTimeout(seconds):
                 return await self._cold.read(request)

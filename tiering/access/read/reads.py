@@ -16,7 +16,7 @@ from contextvars import ContextVar
 
 from tiering import errors
 from tiering.access.plan.keys import READER, SHARED, SUMMARY, Key
-from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.client import CacheClient
 from tiering.stores.redis.reads import ENTRIES_MAX, FIELD, STREAM, pack
 
 log = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ def reading_as(user_id: str | None) -> Iterator[None]:
 class ReadLog:
     """One client's reads in the current minute. Bound to one event loop."""
 
-    def __init__(self, cache: Cache) -> None:
+    def __init__(self, cache: CacheClient) -> None:
         self._cache = cache
         self._counts: dict[tuple[str, str], int] = {}
         self.symbol_reads: dict[str, int] = {}

@@ -12,14 +12,14 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.blocking import StoreThreads
-from tiering.access.directory import Directory
+from tiering.access.directory import DatasetDirectory
 from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.times import format_changed
 from tiering.lifecycle.plan import marks as plan
 from tiering.lifecycle.plan.definitions import find_edits, find_namesakes
-from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, WARM_MONGO, Mark, State
+from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, WARM_MONGO, Mark, MarkState
 from tiering.lifecycle.plan.placement import hot_until
 from tiering.lifecycle.stores.mark_holders import COLLECTION
 from tiering.lifecycle.stores.mark_ledger import STATE
@@ -33,12 +33,12 @@ _TIME_FORMAT = CONFLICT.format("$1", "$2", "$3")
 _SUBJECT = "high-water marks"
 
 
-class Reconciled:
+class ReconciliationCheck:
     """Compares the marks of the stores that a read uses with the ledger. Bound to one event loop."""
 
     def __init__(
         self,
-        directory: Directory,
+        directory: DatasetDirectory,
         hot: AsyncPostgres,
         ledger: AsyncPostgres,
         hot_documents: AsyncDocuments,
@@ -122,9 +122,9 @@ class Reconciled:
             stored = await documents.find(COLLECTION, {"_id": tier}, seconds=seconds, limit=1)
         return [mark for one in stored if (mark := Mark.from_json(one))]
 
-    async def _read_ledger(self, numbers: list[int], seconds: float) -> tuple[State, list[str]]:
+    async def _read_ledger(self, numbers: list[int], seconds: float) -> tuple[MarkState, list[str]]:
         rows = await self._fetch(self._ledger, _LEDGER, seconds, numbers)
-        return (State.from_json(json.loads(rows[0][0])), rows[0][1]) if rows else (State(), [])
+        return (MarkState.from_json(json.loads(rows[0][0])), rows[0][1]) if rows else (MarkState(), [])
 
     @staticmethod
     async def _fetch(database: AsyncPostgres, statement: str, seconds: float, *values: Any) -> list[Any]:

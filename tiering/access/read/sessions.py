@@ -13,19 +13,19 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.access.codec import decode, encode
-from tiering.access.metrics import Metrics
+from tiering.access.metrics import ClientMetrics
 from tiering.access.plan.keys import Key
-from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.client import CacheClient
 from tiering.stores.redis.sessions import put_command, value_of
 
 
-class Sessions:
+class SessionStore:
     """Reads and writes values that have no source. Bound to one event loop."""
 
-    def __init__(self, cache: Cache, url: SecretStr | None, metrics: Metrics) -> None:
+    def __init__(self, cache: CacheClient, url: SecretStr | None, metrics: ClientMetrics) -> None:
         self._cache, self._metrics = cache, metrics
         # Separate connections, so that reads do not queue behind a write's WAIT.
-        self._writes = Cache(url, copied=True)
+        self._writes = CacheClient(url, copied=True)
 
     async def get(self, key: Key, seconds: float) -> Any:
         """Return the value; None if it is missing or expired.

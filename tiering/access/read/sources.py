@@ -9,12 +9,12 @@ from statistics import fmean
 from typing import Any
 
 from tiering import errors
-from tiering.access.directory import Directory
+from tiering.access.directory import DatasetDirectory
 from tiering.access.plan.calendars import ZONES
 from tiering.access.plan.freshness import realised_volatility
 from tiering.access.plan.keys import Key, market_of
-from tiering.access.read.ranges import Range, make_range
-from tiering.access.read.reader import Reader
+from tiering.access.read.ranges import RangeQuery, make_range
+from tiering.access.read.reader import RangeReader
 from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.lifecycle.plan.placement import hot_until
@@ -49,15 +49,15 @@ _SUMMARY = f"""SELECT count(*) AS symbols, count(*) FILTER (WHERE close > open) 
 """Sums each symbol's newest bar. The arrays are the bars that have left the hot tier."""
 
 
-class Sources:
+class CacheLoaders:
     """The loaders. Bound to one event loop. `postgres` is the hot and the warm database."""
 
     def __init__(
         self,
-        directory: Directory,
+        directory: DatasetDirectory,
         postgres: tuple[AsyncPostgres, AsyncPostgres],
         documents: AsyncDocuments,
-        reader: Reader,
+        reader: RangeReader,
         seconds: float,
         note_volatility: Callable[[str, float], None],
     ) -> None:
@@ -89,7 +89,7 @@ class Sources:
             return None
         return await self._loaders[key.kind.source](key)
 
-    async def _read(self, request: Range) -> list[Row]:
+    async def _read(self, request: RangeQuery) -> list[Row]:
         rows: list[Row] = await self._reader.read(request, lake="direct")
         return rows
 
@@ -106,7 +106,7 @@ class Sources:
             return await self._read(recent)
         return rows
 
-    async def _search(self, request: Range) -> list[Row]:
+    async def _search(self, request: RangeQuery) -> list[Row]:
         """Read a dataset's whole history. A unit that had no matching row is not read again until a unit changes.
 
         The caller has found no matching document in the hot collection.

@@ -9,8 +9,8 @@ from decimal import Decimal
 from typing import Any
 
 from tiering.access.column_types import ColumnType
-from tiering.access.directory import GIVEN_BACK, SIGNATURE, Shape, hot_table
-from tiering.access.read.ranges import Range
+from tiering.access.directory import GIVEN_BACK, SIGNATURE, TableShape, hot_table
+from tiering.access.read.ranges import RangeQuery
 from tiering.access.stores.postgres import quoted
 from tiering.model import Dataset
 from tiering.model.table_time import between_parameters
@@ -23,7 +23,7 @@ def bindable(column: ColumnType, wanted: Sequence[Any]) -> list[Any]:
 
 
 @dataclass
-class Parameters:
+class StatementParameters:
     """The values of a statement's parameters."""
 
     values: list[Any] = field(default_factory=list)
@@ -52,10 +52,10 @@ class Parameters:
         return f"({' OR '.join(tests) or 'false'})"
 
 
-class Select(Parameters):
+class SelectBuilder(StatementParameters):
     """Builds a statement for a range. $1 and $2 are its begin and end."""
 
-    def __init__(self, dataset: Dataset, shape: Shape, request: Range) -> None:
+    def __init__(self, dataset: Dataset, shape: TableShape, request: RangeQuery) -> None:
         super().__init__([request.begin, request.end])
         self._dataset, self._shape, self._request = dataset, shape, request
         (time,) = shape.typed([dataset.time_column])

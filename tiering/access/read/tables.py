@@ -16,10 +16,10 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.column_types import ColumnType
-from tiering.access.directory import Directory, Shape, hot_table
-from tiering.access.read.ranges import ATTEMPTS_MAX, Range, in_the_lake, kept_changing
+from tiering.access.directory import DatasetDirectory, TableShape, hot_table
+from tiering.access.read.ranges import ATTEMPTS_MAX, RangeQuery, in_the_lake, kept_changing
 from tiering.access.read.results import of_tuples
-from tiering.access.read.statements import Select
+from tiering.access.read.statements import SelectBuilder
 from tiering.access.stores.postgres import AsyncPostgres, quoted
 from tiering.model import Dataset, Tier
 
@@ -42,12 +42,12 @@ class _StaleError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class _Read:
+class _TableRead:
     """One attempt to read a range. `as_arrow` selects the values that an Arrow table holds."""
 
     dataset: Dataset
-    shape: Shape
-    request: Range
+    shape: TableShape
+    request: RangeQuery
     as_arrow: bool
     seconds: float
 
@@ -61,39 +61,41 @@ class _Read:
         """The select list of the result."""
         return [quoted(column.name) + (column.arrow_cast if self.as_arrow else "") for column in self.columns]
 
-    def select(self) -> Select:
+    def select(self) -> SelectBuilder:
         """Start a statement."""
-        return Select(self.dataset, self.shape, self.request)
+        return SelectBuilder(self.dataset, self.shape, self.request)
 
-    def rows(self, select: Select, relation: str) -> str:
+    def rows(self, select: SelectBuilder, relation: str) -> str:
         """Return the query that answers the request from one relation."""
         return select.rows(relation, self.listed, select.condition(self.request.where), self.request.limit)
 
     async def fetch(self, database: AsyncPostgres, statement: Row) -> list[Row]:
-        """Run the result of `Select.unless`."""
+        """Run the result of `SelectBuilder.unless`."""
         rows = await database.fetch(*statement, seconds=self.seconds, subject=self.dataset.name)
         if rows[0][0]:
             raise _StaleError
         return [row[2:] for row in rows] if rows[0][1] else []
 
 
-def live_statement(dataset: Dataset, shape: Shape, request: Range, since: datetime | None, as_arrow: bool) -> Row:
+def live_statement(
+    dataset: Dataset, shape: TableShape, request: RangeQuery, since: datetime | None, as_arrow: bool
+) -> Row:
     """Return the statement, with its parameters, that reads a range if one database holds both tiers."""
-    read = _Read(dataset, shape, request, as_arrow, 0.0)
+    read = _TableRead(dataset, shape, request, as_arrow, 0.0)
     select = read.select()
     rows = read.rows(select, select.live(since))
     return select.unless([select.is_altered(), select.has_unexpected_unit(since)], rows)
 
 
-class Tables:
+class TableReadPath:
     """The read path for hot and warm rows. Bound to one event loop."""
 
-    def __init__(self, directory: Directory, hot: AsyncPostgres, warm: AsyncPostgres) -> None:
+    def __init__(self, directory: DatasetDirectory, hot: AsyncPostgres, warm: AsyncPostgres) -> None:
         self._directory, self._hot, self._warm = directory, hot, warm
         self._by_view: dict[str, float] = {}
 
     async def read(
-        self, dataset: Dataset, request: Range, as_arrow: bool, seconds: float, *, is_hot_table: bool = False
+        self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float, *, is_hot_table: bool = False
     ) -> Any:
         """Read hot and warm rows as dicts or an Arrow table; with `is_hot_table`, only those of `hot.<dataset>`.
 
@@ -109,7 +111,7 @@ class Tables:
                 self._directory.forget_shape(dataset.name)
                 shape = await self._directory.shape(dataset, seconds)
                 shape.typed(named)
-            read = _Read(dataset, shape, request, as_arrow, seconds)
+            read = _TableRead(dataset, shape, request, as_arrow, seconds)
             try:
                 if is_hot_table or dataset.state != "moves":
                     return of_tuples(read.columns, await self._read_hot_table(read), as_arrow)
@@ -125,9 +127,9 @@ class Tables:
             self._directory.units_moved()
         raise kept_changing(dataset.name)
 
-    async def may_have_hot_rows(self, dataset: Dataset, request: Range, seconds: float) -> bool:
+    async def may_have_hot_rows(self, dataset: Dataset, request: RangeQuery, seconds: float) -> bool:
         """Return False if no matching row is in the hot tier, not even one that is leaving it."""
-        select = Select(dataset, await self._directory.shape(dataset, seconds), request)
+        select = SelectBuilder(dataset, await self._directory.shape(dataset, seconds), request)
         condition = select.condition(request.where)
         tests = [
             select.has_rows(table, condition) for table in (hot_table(dataset), quoted("hot", f"{dataset.name}_sealed"))
@@ -137,12 +139,12 @@ class Tables:
         except (errors.AccessDenied, errors.SchemaMismatch):
             return True
 
-    async def _read_hot_table(self, read: _Read) -> list[Row]:
+    async def _read_hot_table(self, read: _TableRead) -> list[Row]:
         select = read.select()
         rows = read.rows(select, hot_table(read.dataset))
         return await read.fetch(self._hot, select.unless([select.is_altered()], rows))
 
-    async def _read_moving(self, read: _Read) -> list[Row]:
+    async def _read_moving(self, read: _TableRead) -> list[Row]:
         dataset, request = read.dataset, read.request
         locations = await self._directory.locations(dataset.name, request.begin, request.end, read.seconds)
         if any(unit.tier is Tier.COLD for unit in locations):
@@ -162,7 +164,7 @@ class Tables:
                 return rows
         return await self._read_live(read, None)
 
-    async def _read_without_view(self, read: _Read) -> list[Row]:
+    async def _read_without_view(self, read: _TableRead) -> list[Row]:
         """Read a range from the hot table, provided that none of its rows has started to move."""
         select, name = read.select(), read.dataset.name
         checks = [select.is_altered(), select.has_rows(quoted("hot", f"{name}_sealed"), "true")]
@@ -179,7 +181,7 @@ class Tables:
             raise _StaleError
         return rows
 
-    async def _read_live(self, read: _Read, since: datetime | None) -> list[Row]:
+    async def _read_live(self, read: _TableRead, since: datetime | None) -> list[Row]:
         if self._hot is self._warm:
             statement = live_statement(read.dataset, read.shape, read.request, since, read.as_arrow)
             return await read.fetch(self._hot, statement)
@@ -190,7 +192,7 @@ class Tables:
                 raise UndecodedRowError from exc
             raise
 
-    async def _read_both(self, read: _Read, since: datetime | None) -> list[Row]:
+    async def _read_both(self, read: _TableRead, since: datetime | None) -> list[Row]:
         """Read the hot database and then the warm one. Each returns rows that the other's may displace."""
         request, position = read.request, await self._directory.audit_position(read.seconds)
         keys = read.shape.tie_breakers(read.dataset)
@@ -209,7 +211,7 @@ class Tables:
         checks = [select.has_unexpected_unit(since), select.is_given_back(position)]
         return await self._merged(read, hot, await read.fetch(self._warm, select.unless(checks, rows)))
 
-    async def _merged(self, read: _Read, hot: list[Row], warm: list[Row]) -> list[Row]:
+    async def _merged(self, read: _TableRead, hot: list[Row], warm: list[Row]) -> list[Row]:
         """Merge rows that end with their time, their key and whether they match. Of two with one key, the hot wins."""
         width, rows = len(read.columns), [*warm, *hot]
         if hot and warm:

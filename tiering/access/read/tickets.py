@@ -22,10 +22,10 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.access.codec import decode, encode
-from tiering.access.read.cold import Cold
-from tiering.access.read.ranges import Range
+from tiering.access.read.cold import ColdReader
+from tiering.access.read.ranges import RangeQuery
 from tiering.access.read.results import Form, as_stream
-from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import VALUE, pack_header
 from tiering.stores.arrow.stream import read_stream
 
@@ -62,7 +62,7 @@ class TicketStatus:
 class Ticket:
     """The pending result of a cold read. Created by `Access.fetch`."""
 
-    def __init__(self, number: str, cold: Cold) -> None:
+    def __init__(self, number: str, cold: ColdReader) -> None:
         self.id, self._cold = number, cold
         self.channel = f"tiering:ticket:{number}"
         self.status = TicketStatus(TicketState.WORKING)
@@ -91,7 +91,7 @@ class Ticket:
         return await self._cold.present(await self.stored(seconds), form)
 
     async def stored(self, seconds: float) -> pa.Table:
-        """Like `result`, but return the rows as `Cold.read` does."""
+        """Like `result`, but return the rows as `ColdReader.read` does."""
         waiting = {asyncio.ensure_future(asyncio.shield(self._done)), asyncio.ensure_future(self._archived.wait())}
         try:
             await asyncio.wait(waiting, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
@@ -125,15 +125,15 @@ class Ticket:
             callback(self)
 
 
-class Tickets:
+class TicketedReads:
     """The cold read path. Bound to one event loop."""
 
-    def __init__(self, cold: Cold, cache: Cache) -> None:
+    def __init__(self, cold: ColdReader, cache: CacheClient) -> None:
         self._cold, self._cache = cold, cache
         self._open: dict[str, Ticket] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def fetch(self, request: Range) -> Ticket:
+    def fetch(self, request: RangeQuery) -> Ticket:
         """Start reading a range from all tiers, or return the ticket of an identical read in progress."""
         ticket = self._open.get(request.digest)
         if ticket is None:
@@ -143,7 +143,7 @@ class Tickets:
             task.add_done_callback(self._tasks.discard)
         return ticket
 
-    async def _answer(self, ticket: Ticket, request: Range) -> None:
+    async def _answer(self, ticket: Ticket, request: RangeQuery) -> None:
         try:
             await self._publish(ticket, TicketStatus(TicketState.WORKING))
             while True:

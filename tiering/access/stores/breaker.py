@@ -21,7 +21,7 @@ class BreakerState(IntEnum):
     OPEN = 2
 
 
-class Breaker:
+class CircuitBreaker:
     """The breaker of one store or server. FAILURES_MAX consecutive failures open it."""
 
     __slots__ = ("_failures", "_open_until", "_rest", "_trial_until")

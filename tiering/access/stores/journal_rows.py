@@ -21,7 +21,7 @@ _ADVANCE = """INSERT INTO tiering.journal (journal, position) VALUES ($1, $2) ON
 
 
 @dataclass(frozen=True, slots=True)
-class Lines:
+class CopyLines:
     """Rows for one table, in COPY text format (stores/postgres/copy/text.py)."""
 
     schema: str
@@ -39,7 +39,7 @@ async def position_of(database: AsyncPostgres, journal: str, seconds: float) -> 
 
 async def put_lines(
     database: AsyncPostgres,
-    tables: Sequence[Lines],
+    tables: Sequence[CopyLines],
     journal: str,
     position: int | None,
     *,
@@ -81,7 +81,7 @@ async def copy_lines(connection: Any, schema: str, table: str, columns: Sequence
     await connection.copy_to_table(table, schema_name=schema, columns=columns, source=memoryview(text))
 
 
-async def _merge(connection: Any, lines: Lines) -> None:
+async def _merge(connection: Any, lines: CopyLines) -> None:
     target, stage = quoted(lines.schema, lines.table), quoted("pg_temp", "journal_rows")
     listed, key = ", ".join(map(quoted, lines.columns)), ", ".join(map(quoted, lines.key))
     changed = [name for name in lines.columns if name not in lines.key] or list(lines.key[:1])

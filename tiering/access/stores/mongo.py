@@ -16,7 +16,7 @@ from pymongo import AsyncMongoClient, InsertOne, ReplaceOne
 from pymongo.errors import BulkWriteError, PyMongoError
 
 from tiering import errors
-from tiering.access.stores.breaker import Breaker
+from tiering.access.stores.breaker import CircuitBreaker
 from tiering.stores.login import log_in_async
 from tiering.stores.mongo.errors import DUPLICATE_KEY, bad_url, is_refused, no_url, translate
 
@@ -53,7 +53,7 @@ class AsyncDocuments:
 
     def __init__(self, url: SecretStr | None, name: str) -> None:
         self.name = name
-        self.breaker = Breaker()
+        self.breaker = CircuitBreaker()
         self._url = url
         self._client: AsyncMongoClient[dict[str, Any]] | None = None
         self._opened_for = 0

@@ -22,7 +22,7 @@ from psycopg2.extensions import parse_dsn
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.access.stores.breaker import Breaker
+from tiering.access.stores.breaker import CircuitBreaker
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.lifecycle.cache import CLIENT_NAME
 from tiering.stores.login import log_in_async
@@ -67,7 +67,7 @@ class AsyncPostgres:
     ) -> None:
         self.name = name
         self._took = took
-        self.breaker = Breaker()
+        self.breaker = CircuitBreaker()
         self._url, self._size, self._statement_seconds = url, size, statement_seconds
         self._pool: asyncpg.Pool[Any] | None = None
         self._releasing: set[asyncio.Future[None]] = set()

@@ -11,7 +11,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.plan.keys import PRICE, market_of
-from tiering.access.plan.warming import Interest, popular_symbols
+from tiering.access.plan.warming import MarketInterest, popular_symbols
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.watch import HEAT_NAME
 from tiering.stores.redis.heat import HeatCounters
@@ -47,7 +47,7 @@ _TIMEFRAMES = "SELECT DISTINCT timeframe FROM hot.market_bars WHERE symbol = ANY
 
 async def find_interest(
     hot: AsyncPostgres, heat: HeatCounters, market: str, now: datetime, tables: Collection[str]
-) -> tuple[Interest, str]:
+) -> tuple[MarketInterest, str]:
     """Return the demand in one market, and a note if heat is missing.
 
     Of TABLES, only those in `tables` are queried.
@@ -74,7 +74,9 @@ async def find_interest(
     by_source = [
         {s: n for s, n in each.items() if markets.get(s, market_of(PRICE.key(s))) == market} for each in counted
     ]
-    interest = Interest(by_source[0], by_source[1], by_source[2], {user: float(actions) for user, actions in users})
+    interest = MarketInterest(
+        by_source[0], by_source[1], by_source[2], {user: float(actions) for user, actions in users}
+    )
     examples = [symbol for symbol, _, _ in popular_symbols(interest)[:EXAMPLES]]
     indicators, timeframes = await asyncio.gather(
         query("technical_indicators", _INDICATORS, examples, since), query("market_bars", _TIMEFRAMES, examples, since)

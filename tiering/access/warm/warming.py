@@ -19,10 +19,10 @@ from tiering.access.opening import open_access
 from tiering.access.plan import warming as plan
 from tiering.access.plan.calendars import sessions_for
 from tiering.access.plan.keys import KINDS, Key, market_of, parse_key
-from tiering.access.plan.warming import Candidate, Choice, Mode
-from tiering.access.preload.plan.model import Prediction
+from tiering.access.plan.warming import Mode, WarmingCandidate, WarmingChoice
+from tiering.access.preload.plan.model import KeyPrediction
 from tiering.access.read.by_key import Budgets
-from tiering.access.stores.cache.memory import Entry, measure_entries, read_memory
+from tiering.access.stores.cache.memory import CacheEntryInfo, measure_entries, read_memory
 from tiering.access.warm.interest import TABLES, find_interest
 from tiering.model import Policies
 from tiering.model.text import plural
@@ -58,7 +58,7 @@ Advance = Callable[[int, int], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Warmed:
+class WarmingResult:
     """The result of a warming run or a dry run.
 
     Attributes:
@@ -74,9 +74,9 @@ class Warmed:
     mode: Mode
     now: datetime
     closed: str = ""
-    loaded: tuple[Choice, ...] = ()
-    left_out: tuple[Choice, ...] = ()
-    failed: tuple[Choice, ...] = ()
+    loaded: tuple[WarmingChoice, ...] = ()
+    left_out: tuple[WarmingChoice, ...] = ()
+    failed: tuple[WarmingChoice, ...] = ()
     present: int = 0
     absent: int = 0
     added_bytes: int = 0
@@ -99,11 +99,11 @@ def warm_market(
     mode: Mode,
     now: datetime,
     *,
-    predicted: Sequence[Prediction] = (),
+    predicted: Sequence[KeyPrediction] = (),
     dry_run: bool = False,
     any_day: bool = False,
     advance: Advance = lambda done, total: None,
-) -> Warmed:
+) -> WarmingResult:
     """Warm the cache for one market, in a new event loop.
 
     `predicted` are the keys that the preload model expects next. `dry_run` chooses keys without loading them, and
@@ -114,15 +114,15 @@ def warm_market(
         StoreUnavailable: Redis or PostgreSQL does not respond. A retry skips the keys that are already loaded.
     """
     if not trading_datasets(policies, DATASET_OF.values()):
-        return Warmed(market, mode, now, "warming loads trading data, and the policy has no such dataset")
+        return WarmingResult(market, mode, now, "warming loads trading data, and the policy has no such dataset")
     sessions = sessions_for(market, now)  # takes a second, so it runs before the event loop starts
     if not any_day and (closed := plan.closed(market, sessions, now)):
-        return Warmed(market, mode, now, closed)
+        return WarmingResult(market, mode, now, closed)
     if settings.redis_url is None:
         hint = "Set it to the Redis that the applications use."
         raise errors.SettingsError("warm", "the cache", "TIERING_REDIS_URL is not set", hint)
 
-    async def warm() -> Warmed:
+    async def warm() -> WarmingResult:
         async with open_access(settings, policies=policies, budgets=BUDGETS) as access:
             run = await find_candidates(access, settings, market, mode, now, predicted)
             if dry_run:
@@ -153,21 +153,21 @@ class WarmingRun:
     free_bytes: dict[str, int]
     notes: tuple[str, ...] = ()
     keys: dict[str, Key] = field(default_factory=dict)
-    todo: dict[str, Candidate] = field(default_factory=dict)
+    todo: dict[str, WarmingCandidate] = field(default_factory=dict)
     measured: dict[str, list[int]] = field(default_factory=dict)
     present: int = 0
     added: int = 0
 
-    def choose(self) -> tuple[list[Choice], list[Choice]]:
+    def choose(self) -> tuple[list[WarmingChoice], list[WarmingChoice]]:
         """Choose among the remaining candidates, using the sizes measured so far."""
         left = self.budget - self.added
         return plan.choose(self.todo.values(), self.free_bytes, left, plan.mean_sizes(self.measured))
 
-    def next_round(self, taken: Sequence[Choice]) -> list[Choice]:
+    def next_round(self, taken: Sequence[WarmingChoice]) -> list[WarmingChoice]:
         """Choose the next batch."""
         return plan.next_round(taken, self.budget - self.added, plan.mean_sizes(self.measured), ROUND)
 
-    def note(self, candidate: Candidate, entry: Entry) -> None:
+    def note(self, candidate: WarmingCandidate, entry: CacheEntryInfo) -> None:
         """Record a candidate's entry after the attempt to load it."""
         del self.todo[candidate.key]
         grown = entry.size_bytes - candidate.size_bytes
@@ -182,18 +182,18 @@ class WarmingRun:
         last = self.todo.get(key.text)
         if last is None or last.probability < probability:
             self.keys[key.text] = key
-            self.todo[key.text] = Candidate(key.text, key.kind.name, probability, why)
+            self.todo[key.text] = WarmingCandidate(key.text, key.kind.name, probability, why)
 
-    def report(self, loaded: Iterable[Choice], left_out: Iterable[Choice]) -> Warmed:
+    def report(self, loaded: Iterable[WarmingChoice], left_out: Iterable[WarmingChoice]) -> WarmingResult:
         """Summarize the run."""
-        return Warmed(
+        return WarmingResult(
             self.market, self.mode, self.now, loaded=tuple(loaded), left_out=tuple(left_out), present=self.present,
             added_bytes=self.added, budget_bytes=self.budget, notes=self.notes,
         )  # fmt: skip
 
 
 async def find_candidates(
-    access: Access, settings: Settings, market: str, mode: Mode, now: datetime, predicted: Sequence[Prediction]
+    access: Access, settings: Settings, market: str, mode: Mode, now: datetime, predicted: Sequence[KeyPrediction]
 ) -> WarmingRun:
     """Find the candidate keys and the free memory, without changing anything.
 
@@ -244,14 +244,14 @@ async def _measure_candidates(access: Access, run: WarmingRun) -> None:
             run.todo[text] = replace(candidate, server=entry.server, size_bytes=entry.size_bytes)
 
 
-async def load(access: Access, run: WarmingRun, advance: Advance) -> Warmed:
+async def load(access: Access, run: WarmingRun, advance: Advance) -> WarmingResult:
     """Load the best candidates until memory or budget runs out. A key that fails does not stop the others.
 
     Raises:
         StoreUnavailable: Redis or PostgreSQL stopped responding.
     """
-    loaded: list[Choice] = []
-    failed: list[Choice] = []
+    loaded: list[WarmingChoice] = []
+    failed: list[WarmingChoice] = []
     absent = 0
     while True:
         taken, left_out = run.choose()

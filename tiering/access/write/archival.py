@@ -11,10 +11,10 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.blocking import StoreThreads
-from tiering.access.directory import Directory, Shape, missing_key
+from tiering.access.directory import DatasetDirectory, TableShape, missing_key
 from tiering.access.invalidation import affected_key_texts
-from tiering.access.metrics import Metrics
-from tiering.access.stores.cache.client import Cache
+from tiering.access.metrics import ClientMetrics
+from tiering.access.stores.cache.client import CacheClient
 from tiering.lifecycle.backfill import backfill
 from tiering.model import Dataset
 from tiering.stores.postgres.copy.text import encode_rows
@@ -30,7 +30,9 @@ Row = Mapping[str, Any]
 class ArchivalWriter:
     """The archival write path. Bound to one event loop."""
 
-    def __init__(self, blocking: StoreThreads, directory: Directory, cache: Cache, metrics: Metrics) -> None:
+    def __init__(
+        self, blocking: StoreThreads, directory: DatasetDirectory, cache: CacheClient, metrics: ClientMetrics
+    ) -> None:
         self._blocking, self._directory, self._cache, self._metrics = blocking, directory, cache, metrics
 
     async def write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> int:
@@ -59,7 +61,7 @@ class ArchivalWriter:
         self._metrics.writes.labels(dataset.name, "archival").inc(len(rows))
         return len(rows)
 
-    async def _work(self, dataset: Dataset, shape: Shape, columns: Sequence[str], rows: Sequence[Row]) -> None:
+    async def _work(self, dataset: Dataset, shape: TableShape, columns: Sequence[str], rows: Sequence[Row]) -> None:
         """Write, then invalidate even after a failure: rows can be visible without having reached the lake."""
         names, owner = tuple(columns), f"access on {socket.gethostname()}"
         types = list(map(shape.type_of, shape.key))
@@ -75,7 +77,7 @@ class ArchivalWriter:
                 log.info("cache invalidation failed, so the entries stay until their TTL: %s", exc)
 
 
-def _lines(shape: Shape, columns: Sequence[str], rows: Sequence[Row]) -> Iterator[bytes]:
+def _lines(shape: TableShape, columns: Sequence[str], rows: Sequence[Row]) -> Iterator[bytes]:
     types = list(map(shape.type_of, columns))
     for begin in range(0, len(rows), PART_ROWS):
         yield encode_rows([tuple(map(row.get, columns)) for row in rows[begin : begin + PART_ROWS]], types, columns)

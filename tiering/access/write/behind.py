@@ -23,13 +23,13 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.codec import decode, encode
-from tiering.access.directory import Directory, missing_key
-from tiering.access.metrics import Metrics
-from tiering.access.stores.journal.appending import Journal, open_journals
+from tiering.access.directory import DatasetDirectory, missing_key
+from tiering.access.metrics import ClientMetrics
+from tiering.access.stores.journal.appending import WriteJournal, open_journals
 from tiering.access.stores.journal_rows import position_of
 from tiering.access.stores.mongo import pack_documents
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.access.write.flushing import FLUSH_SECONDS, JournalFlusher, Record, with_retries
+from tiering.access.write.flushing import FLUSH_SECONDS, JournalFlusher, JournalRecord, with_retries
 from tiering.access.write.rows import by_columns
 from tiering.model import Dataset, Form
 from tiering.model.text import plural
@@ -49,7 +49,7 @@ Row = Mapping[str, Any]
 
 
 @dataclass(slots=True)
-class _Turn:
+class _WriteBatch:
     """The rows written to a dataset in one event loop iteration, and the callers that wait for them."""
 
     dataset: Dataset
@@ -72,11 +72,11 @@ class _Turn:
         """Encode the rows for the journal."""
         return encode_rows(self.rows, self.types, self.columns) if self.columns else pack_documents(self.rows)
 
-    def by_caller(self) -> list[_Turn]:
+    def by_caller(self) -> list[_WriteBatch]:
         """Split into one part for each caller."""
         ends = [begin for begin, _ in self.callers[1:]] + [len(self.rows)]
         return [
-            _Turn(self.dataset, self.columns, self.types, self.rows[begin:end], [(0, caller)])
+            _WriteBatch(self.dataset, self.columns, self.types, self.rows[begin:end], [(0, caller)])
             for (begin, caller), end in zip(self.callers, ends, strict=True)
         ]
 
@@ -85,15 +85,20 @@ class WriteBehind:
     """The write-behind path. Bound to one event loop."""
 
     def __init__(
-        self, root: Path, directory: Directory, hot: AsyncPostgres, flushing: JournalFlusher, metrics: Metrics
+        self,
+        root: Path,
+        directory: DatasetDirectory,
+        hot: AsyncPostgres,
+        flushing: JournalFlusher,
+        metrics: ClientMetrics,
     ) -> None:
         self._root, self._directory, self._hot = root, directory, hot
         self._flushing, self._metrics = flushing, metrics
         self._loop = asyncio.get_running_loop()
-        self._journal: Journal | None = None
-        self._old: list[Journal] = []
-        self._turns: dict[tuple[str, tuple[str, ...]], _Turn] = {}
-        self._waiting: deque[Record] = deque()
+        self._journal: WriteJournal | None = None
+        self._old: list[WriteJournal] = []
+        self._turns: dict[tuple[str, tuple[str, ...]], _WriteBatch] = {}
+        self._waiting: deque[JournalRecord] = deque()
         self._waiting_rows = self._waiting_bytes = 0
         self._wake = asyncio.Event()
         self._has_capacity = asyncio.Event()
@@ -150,12 +155,12 @@ class WriteBehind:
     async def _write_many(self, dataset: Dataset, groups: Sequence[Sequence[Row]], seconds: float) -> None:
         """Write one record per batch of each group, so that other writers can run and each COPY stays short."""
         caller = self._loop.create_future()
-        taken: list[tuple[_Turn, bytes]] = []
+        taken: list[tuple[_WriteBatch, bytes]] = []
         payloads: list[bytes] = []
         for rows in groups:
             for first in range(0, len(rows), BATCH_ROWS):
                 columns, values = _as_values(dataset, rows[first : first + BATCH_ROWS])
-                turn = _Turn(dataset, columns, await self._types_of(dataset, columns, seconds), values)
+                turn = _WriteBatch(dataset, columns, await self._types_of(dataset, columns, seconds), values)
                 taken.append((turn, turn.encoded()))
                 payloads.append(_payload(*taken[-1]))
                 await asyncio.sleep(0)
@@ -184,13 +189,15 @@ class WriteBehind:
                 "write", subject, f"the backlog is {plural(self._waiting_rows, 'row')}", hint
             ) from None
 
-    async def _begin_turn(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> _Turn:
+    async def _begin_turn(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> _WriteBatch:
         """Start collecting rows. They become one record at the end of this event loop iteration."""
         types = await self._types_of(dataset, columns, seconds)
         is_complete = bool(types) and len(columns) == len((await self._directory.shape(dataset, seconds)).names)
         if not self._turns:
             self._loop.call_soon(self._end_turn)
-        return self._turns.setdefault((dataset.name, columns), _Turn(dataset, columns, types, is_complete=is_complete))
+        return self._turns.setdefault(
+            (dataset.name, columns), _WriteBatch(dataset, columns, types, is_complete=is_complete)
+        )
 
     async def _types_of(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> tuple[str, ...]:
         """Look up the column types. Documents have none."""
@@ -222,20 +229,20 @@ class WriteBehind:
                     except errors.TieringError as problem:
                         _answer(part, problem)
 
-    def _append(self, turn: _Turn) -> None:
+    def _append(self, turn: _WriteBatch) -> None:
         assert self._journal is not None
         body = turn.encoded()
         self._journal.append([_payload(turn, body)], partial(self._written, turn, body))
 
-    def _written(self, turn: _Turn, body: bytes, number: int, problem: errors.TieringError | None) -> None:
+    def _written(self, turn: _WriteBatch, body: bytes, number: int, problem: errors.TieringError | None) -> None:
         """Acknowledge a record and queue it for flushing, in journal order, even if its writer was cancelled."""
         if problem is None:
             name, count = turn.dataset.name, len(turn.rows)
-            self._take(Record(number, name, turn.columns, count, body, time.monotonic()))
+            self._take(JournalRecord(number, name, turn.columns, count, body, time.monotonic()))
             self._metrics.writes.labels(name, "analytical").inc(count)
         _answer(turn, problem)
 
-    def _take(self, record: Record) -> None:
+    def _take(self, record: JournalRecord) -> None:
         self._waiting.append(record)
         self._waiting_rows += record.count
         self._waiting_bytes += len(record.body)
@@ -277,12 +284,12 @@ class WriteBehind:
                 async with asyncio.timeout(left):
                     await self._wake.wait()
 
-    async def _recover(self, journal: Journal) -> None:
+    async def _recover(self, journal: WriteJournal) -> None:
         position = await with_retries(lambda: position_of(self._hot, journal.name, FLUSH_SECONDS))
         for number, payload in await asyncio.to_thread(lambda: list(journal.recover())):
             if number > position:
                 dataset, columns, count, body = decode(payload)
-                self._take(Record(number, dataset, tuple(columns), count, body, time.monotonic()))
+                self._take(JournalRecord(number, dataset, tuple(columns), count, body, time.monotonic()))
         journal.advance_to(position)
 
     async def _learn_shapes(self) -> None:
@@ -292,9 +299,9 @@ class WriteBehind:
                 with suppress(errors.TieringError):  # not installed; a write to it reports the error
                     await self._directory.shape(dataset, FLUSH_SECONDS)
 
-    async def _flush_some(self, journal: Journal) -> None:
+    async def _flush_some(self, journal: WriteJournal) -> None:
         """Flush one batch from the backlog."""
-        records: list[Record] = []
+        records: list[JournalRecord] = []
         rows = size = 0
         for record in self._waiting:
             if records and (rows + record.count > BATCH_ROWS_MAX or size + len(record.body) > BATCH_BYTES_MAX):
@@ -349,7 +356,7 @@ class WriteBehind:
             await asyncio.to_thread(journal.close)
 
 
-def _payload(turn: _Turn, body: bytes) -> bytes:
+def _payload(turn: _WriteBatch, body: bytes) -> bytes:
     """Encode a journal record."""
     return encode([turn.dataset.name, turn.columns, len(turn.rows), body])
 
@@ -368,7 +375,7 @@ def _as_values(dataset: Dataset, rows: Sequence[Row]) -> tuple[tuple[str, ...], 
     return columns, [tuple(map(row.get, columns)) for row in rows]
 
 
-def _answer(turn: _Turn, problem: errors.TieringError | None) -> None:
+def _answer(turn: _WriteBatch, problem: errors.TieringError | None) -> None:
     for _, caller in turn.callers:
         if not caller.done():  # otherwise it was cancelled
             if problem is None:

@@ -11,7 +11,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.blocking import StoreThreads
-from tiering.access.directory import Directory
+from tiering.access.directory import DatasetDirectory
 from tiering.deletion.plan import Deleted, Selected, Span, table_time
 from tiering.model import Dataset, Form
 from tiering.model.document_time import instant_of
@@ -30,7 +30,7 @@ class Deleter:
     """The delete path. Bound to one event loop."""
 
     def __init__(
-        self, blocking: StoreThreads, directory: Directory, read: Read, flush: Callable[[float], Awaitable[bool]]
+        self, blocking: StoreThreads, directory: DatasetDirectory, read: Read, flush: Callable[[float], Awaitable[bool]]
     ) -> None:
         self._blocking, self._directory, self._read, self._flush = blocking, directory, read, flush
 

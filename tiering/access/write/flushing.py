@@ -15,15 +15,15 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from tiering import errors
-from tiering.access.directory import Directory
+from tiering.access.directory import DatasetDirectory
 from tiering.access.invalidation import affected_key_texts, affected_keys, row_key
-from tiering.access.metrics import Metrics
-from tiering.access.stores.cache.client import Cache
-from tiering.access.stores.journal.appending import Journal
-from tiering.access.stores.journal_rows import Lines, put_lines
+from tiering.access.metrics import ClientMetrics
+from tiering.access.stores.cache.client import CacheClient
+from tiering.access.stores.journal.appending import WriteJournal
+from tiering.access.stores.journal_rows import CopyLines, put_lines
 from tiering.access.stores.mongo import AsyncDocuments, pack_documents, unpack_documents
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.access.write.replaced import Replaced
+from tiering.access.write.replaced import ReplacedDocuments
 from tiering.model import Form
 from tiering.stores.postgres.copy.text import decode_columns, split_lines
 
@@ -41,7 +41,7 @@ Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class JournalRecord:
     """A journal record: rows of one dataset with the same columns.
 
     Attributes:
@@ -76,12 +76,12 @@ class JournalFlusher:
 
     def __init__(
         self,
-        directory: Directory,
+        directory: DatasetDirectory,
         hot: AsyncPostgres,
         documents: AsyncDocuments,
-        replaced: Replaced,
-        cache: Cache,
-        metrics: Metrics,
+        replaced: ReplacedDocuments,
+        cache: CacheClient,
+        metrics: ClientMetrics,
     ) -> None:
         self._directory, self._hot, self._documents = directory, hot, documents
         self._replaced, self._cache, self._metrics = replaced, cache, metrics
@@ -90,7 +90,7 @@ class JournalFlusher:
         self._merging: dict[str, int] = {}
         self._forgetting: asyncio.Task[None] | None = None
 
-    async def put(self, journal: Journal, records: Sequence[Record]) -> None:
+    async def put(self, journal: WriteJournal, records: Sequence[JournalRecord]) -> None:
         """Write records in order, and return once every row is stored or saved as rejected.
 
         Cache invalidation overlaps with the next batch. `wait_for_cache` waits for it.
@@ -113,14 +113,14 @@ class JournalFlusher:
             await self._forgetting
             self._forgetting = None
 
-    async def _forget(self, parts: Sequence[Record], outdated: set[str]) -> None:
+    async def _forget(self, parts: Sequence[JournalRecord], outdated: set[str]) -> None:
         try:
             affected = {text for part in parts for text in await self._affected_keys(part)}
             await self._cache.forget_many(list(affected | outdated))
         except errors.TieringError as exc:
             log.info("cache invalidation failed, so the entries stay until their TTL: %s", exc)
 
-    async def _store(self, parts: Iterable[Record], journal: str, position: int | None) -> None:
+    async def _store(self, parts: Iterable[JournalRecord], journal: str, position: int | None) -> None:
         tables = []
         for part in parts:
             dataset = self._directory.dataset(part.dataset)
@@ -131,7 +131,7 @@ class JournalFlusher:
             else:
                 shape = await self._directory.shape(dataset, FLUSH_SECONDS)
                 schema, table = dataset.hot_table.split(".")
-                tables.append(Lines(schema, table, part.columns, shape.key, part.body))
+                tables.append(CopyLines(schema, table, part.columns, shape.key, part.body))
         merge = any(self._merging.get(lines.table, 0) > 0 for lines in tables)
         for lines in tables:
             self._merging[lines.table] = max(0, self._merging.get(lines.table, 0) - 1)
@@ -139,7 +139,7 @@ class JournalFlusher:
             self._merging.update((lines.table, MERGE_BATCHES) for lines in tables)
             await put_lines(self._hot, tables, journal, position, merge=True, seconds=FLUSH_SECONDS)
 
-    async def _store_or_reject(self, journal: Journal, part: Record) -> None:
+    async def _store_or_reject(self, journal: WriteJournal, part: JournalRecord) -> None:
         """Write the rows that the database accepts, and save the others next to the journal."""
         try:
             await with_retries(lambda: self._store([part], journal.name, None))
@@ -156,7 +156,7 @@ class JournalFlusher:
             await asyncio.to_thread(journal.keep_rejected, "\n".join(lines))
             self._metrics.rejected.inc(part.count)
 
-    async def _affected_keys(self, part: Record) -> Iterable[str]:
+    async def _affected_keys(self, part: JournalRecord) -> Iterable[str]:
         """Return the cache keys that the rows invalidate."""
         dataset = self._directory.dataset(part.dataset)
         if dataset.form is Form.DOCUMENTS:
@@ -170,10 +170,10 @@ class JournalFlusher:
         return affected_key_texts(dataset, shape.key, list(map(shape.type_of, shape.key)), part.columns, part.body)
 
 
-def _joined(records: Sequence[Record]) -> list[Record]:
+def _joined(records: Sequence[JournalRecord]) -> list[JournalRecord]:
     """Concatenate records that one COPY can write, preserving the order within each dataset."""
-    runs: list[list[Record]] = []
-    latest: dict[str, list[Record]] = {}
+    runs: list[list[JournalRecord]] = []
+    latest: dict[str, list[JournalRecord]] = {}
     for record in records:
         run = latest.get(record.dataset)
         if run is None or run[0].columns != record.columns:
@@ -188,7 +188,7 @@ def _joined(records: Sequence[Record]) -> list[Record]:
     ]
 
 
-def _halves(part: Record) -> tuple[Record, Record]:
+def _halves(part: JournalRecord) -> tuple[JournalRecord, JournalRecord]:
     middle = part.count // 2
     if part.columns:
         bodies = split_lines(part.body, middle)
@@ -198,7 +198,7 @@ def _halves(part: Record) -> tuple[Record, Record]:
     return replace(part, count=middle, body=bodies[0]), replace(part, count=part.count - middle, body=bodies[1])
 
 
-def _rows(part: Record) -> list[dict[str, Any]]:
+def _rows(part: JournalRecord) -> list[dict[str, Any]]:
     if not part.columns:
         return unpack_documents(part.body)
     return [dict(zip(part.columns, row, strict=True)) for row in zip(*decode_columns(part.body), strict=True)]

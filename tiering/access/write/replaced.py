@@ -15,7 +15,7 @@ WARM_SECONDS = 0.5
 """A write does not wait longer for the warm database, which it does not need otherwise."""
 
 
-class Replaced:
+class ReplacedDocuments:
     """Looks up hot and warm documents before they are replaced. Cold ones cannot be found by `_id` in time."""
 
     def __init__(self, hot: AsyncDocuments, warm: AsyncDocuments) -> None:

@@ -25,17 +25,17 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.codec import encode_row
-from tiering.access.directory import Directory, Shape, missing_key
+from tiering.access.directory import DatasetDirectory, TableShape, missing_key
 from tiering.access.invalidation import Row, affected_keys, row_key
-from tiering.access.metrics import Metrics
+from tiering.access.metrics import ClientMetrics
 from tiering.access.plan.keys import Key
 from tiering.access.read.by_key import KeyReader
-from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import FENCE_SECONDS, VALUE, new_token, pack_header
-from tiering.access.stores.cache.trust import Trust
+from tiering.access.stores.cache.trust import CacheTrust
 from tiering.access.stores.mongo import AsyncDocuments, pack_documents, unpack_documents
 from tiering.access.stores.postgres import AsyncPostgres, quoted
-from tiering.access.write.replaced import Replaced
+from tiering.access.write.replaced import ReplacedDocuments
 from tiering.access.write.rows import by_columns
 from tiering.model import Dataset, Form
 from tiering.stores.postgres.copy.text import require_unambiguous
@@ -73,18 +73,18 @@ class WriteThrough:
 
     def __init__(
         self,
-        cache: Cache,
-        trust: Trust,
-        directory: Directory,
+        cache: CacheClient,
+        trust: CacheTrust,
+        directory: DatasetDirectory,
         reading: KeyReader,
         hot: AsyncPostgres,
         documents: AsyncDocuments,
-        replaced: Replaced,
-        metrics: Metrics,
+        replaced: ReplacedDocuments,
+        metrics: ClientMetrics,
     ) -> None:
         self._cache, self._trust, self._directory, self._reading = cache, trust, directory, reading
         self._hot, self._documents, self._replaced, self._metrics = hot, documents, replaced, metrics
-        self._statements: dict[tuple[str, tuple[str, ...], bool], tuple[Shape | None, str]] = {}
+        self._statements: dict[tuple[str, tuple[str, ...], bool], tuple[TableShape | None, str]] = {}
 
     async def write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> Written:
         """Write rows. If the database rejects one, none is written.
@@ -175,7 +175,7 @@ class WriteThrough:
     # -- the database --------------------------------------------------------------------------------------
 
     async def _store(
-        self, dataset: Dataset, shape: Shape | None, rows: Sequence[Row], seconds: float
+        self, dataset: Dataset, shape: TableShape | None, rows: Sequence[Row], seconds: float
     ) -> Sequence[Row | None]:
         if shape is None:
             stored = unpack_documents(pack_documents(rows))  # as a read returns them: UTC, to the millisecond
@@ -187,7 +187,9 @@ class WriteThrough:
             self._directory.forget_shape(dataset.name)
             raise
 
-    async def _insert(self, dataset: Dataset, shape: Shape, rows: Sequence[Row], seconds: float) -> list[Row | None]:
+    async def _insert(
+        self, dataset: Dataset, shape: TableShape, rows: Sequence[Row], seconds: float
+    ) -> list[Row | None]:
         """Upsert rows and return them as stored; None for a row that a trigger suppressed."""
         if len(rows) == 1:
             (statement,) = self._upserts(dataset.name, shape, rows)
@@ -206,7 +208,7 @@ class WriteThrough:
         by_key = {row_key(dataset.name, shape.key, row): dict(row) for row in stored}
         return [by_key.get(row_key(dataset.name, shape.key, row)) for row in rows]
 
-    def _upserts(self, dataset: str, shape: Shape, rows: Sequence[Row]) -> list[tuple[Any, ...]]:
+    def _upserts(self, dataset: str, shape: TableShape, rows: Sequence[Row]) -> list[tuple[Any, ...]]:
         """Build the statements, with their parameters, for rows that name the same columns."""
         columns = tuple(rows[0])
         if len(rows) == 1 or _has_arrays(shape, rows):
@@ -215,7 +217,7 @@ class WriteThrough:
         last = {row_key(dataset, shape.key, row): row for row in rows}.values()  # an upsert cannot hit a key twice
         return [(self._statement(dataset, shape, columns, False), *([row[name] for row in last] for name in columns))]
 
-    def _statement(self, dataset: str, shape: Shape, columns: tuple[str, ...], is_one: bool) -> str:
+    def _statement(self, dataset: str, shape: TableShape, columns: tuple[str, ...], is_one: bool) -> str:
         built_for, statement = self._statements.get((dataset, columns, is_one), (None, ""))
         if built_for is not shape:
             statement = upsert(self._directory.dataset(dataset).hot_table, shape, columns, is_one)
@@ -223,7 +225,7 @@ class WriteThrough:
         return statement
 
 
-def upsert(table: str, shape: Shape, columns: Sequence[str], is_one: bool) -> str:
+def upsert(table: str, shape: TableShape, columns: Sequence[str], is_one: bool) -> str:
     """Build an upsert by primary key that returns the stored rows."""
     listed = ", ".join(map(quoted, columns))
     parameters = [f"${place}::{_unlimited(shape.type_of(name))}" for place, name in enumerate(columns, 1)]
@@ -240,7 +242,7 @@ def upsert(table: str, shape: Shape, columns: Sequence[str], is_one: bool) -> st
     )
 
 
-def _has_arrays(shape: Shape, rows: Sequence[Row]) -> bool:
+def _has_arrays(shape: TableShape, rows: Sequence[Row]) -> bool:
     """Return whether rows have arrays or JSON lists, which `unnest` would take for a further dimension."""
     in_column = any(shape.type_of(name).endswith("[]") for name in rows[0])
     return in_column or any(isinstance(value, list | tuple) for row in rows for value in row.values())

@@ -18,9 +18,9 @@ from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.files.restore import check, restore
-from tiering.backup.files.take import Sources
+from tiering.backup.files.take import SnapshotSources
 from tiering.backup.files.take import backup as take_backup
-from tiering.backup.interface import LATEST, Details, Restored, RestoreRequest, StoreBackups, move_aside
+from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, StoreBackups, move_aside
 from tiering.backup.stores.configuration import postgres_settings, redis_settings
 from tiering.errors import HeldError, PolicyError, VerificationError
 from tiering.launch import PROJECT
@@ -63,7 +63,7 @@ class FileBackups(StoreBackups):
     """The snapshots of a set of files. Destinations are directories."""
 
     @abstractmethod
-    def collect(self, settings: Settings) -> Sources:
+    def collect(self, settings: Settings) -> SnapshotSources:
         """Return the files to back up."""
 
     @override
@@ -108,15 +108,15 @@ class FileBackups(StoreBackups):
 
     @override
     @contextmanager
-    def restore_to_scratch(self, at: datetime) -> Iterator[Restored]:
+    def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         backup = self.newest(at).backup
         with self._scratch() as into:
             done = restore(self.catalogue.vault, backup, into, outside_links=True)
             facts = {"files": done.files, "bytes": done.size_bytes, "torn": len(done.torn)}
-            yield Restored(self.store, self.source, backup.began_at, SecretStr(""), into, backup.backup_id, facts)
+            yield RestoredStore(self.store, self.source, backup.began_at, SecretStr(""), into, backup.backup_id, facts)
 
     @override
-    def check(self, restored: Restored) -> Sequence[Defect]:
+    def check(self, restored: RestoredStore) -> Sequence[Defect]:
         assert restored.directory is not None
         try:
             check(self.catalogue.entry(restored.backup_id).backup, restored.directory)
@@ -136,9 +136,9 @@ class ApplicationDataBackups(FileBackups):
     store = StoreName.APPLICATION_DATA
 
     @override
-    def collect(self, settings: Settings) -> Sources:
+    def collect(self, settings: Settings) -> SnapshotSources:
         assert settings.app_data_dir is not None  # otherwise the store has no source
-        return Sources({"": settings.app_data_dir})
+        return SnapshotSources({"": settings.app_data_dir})
 
 
 class ConfigurationBackups(FileBackups):
@@ -151,7 +151,7 @@ class ConfigurationBackups(FileBackups):
     store = StoreName.CONFIGURATION
 
     @override
-    def collect(self, settings: Settings) -> Sources:
+    def collect(self, settings: Settings) -> SnapshotSources:
         urls = {"hot": settings.hot_pg_url, "warm": settings.warm_pg_url}
         with ExitStack() as stack:
             databases = {}
@@ -161,7 +161,7 @@ class ConfigurationBackups(FileBackups):
             sources = collect_configuration(Path(PROJECT), settings.policies, databases, settings.redis_url)
         own = {OWN + name: Path(name) for name in OWN_FILES if Path(name).is_file()}
         env = {f"{OWN}{ENV_FILE}": _saved_env(read_text(ENV_FILE))} if ENV_FILE.exists() else {}
-        return Sources({**sources.trees, **own}, {**sources.texts, **env})
+        return SnapshotSources({**sources.trees, **own}, {**sources.texts, **env})
 
 
 def place_of_named(name: str) -> str:
@@ -191,7 +191,7 @@ def without_variables(text: str, is_unwanted: Callable[[str], bool]) -> str:
 
 def collect_configuration(
     root: Path, policies: Path, databases: Mapping[str, Postgres], redis: SecretStr | None = None
-) -> Sources:
+) -> SnapshotSources:
     """Collect the files under `root`, the policy file and those that it names, and the servers' settings and schemas.
 
     Raises:
@@ -210,4 +210,4 @@ def collect_configuration(
         texts[f"servers/postgresql-{name}.schema.json"] = shape.encode()
     if redis is not None:
         texts["servers/redis.conf"] = redis_settings(redis)
-    return Sources(trees, texts)
+    return SnapshotSources(trees, texts)

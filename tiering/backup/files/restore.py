@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.files.take import Sources, digest_of, list_of, read_nodes
+from tiering.backup.files.take import SnapshotSources, digest_of, list_of, read_nodes
 from tiering.backup.stores.file_tree import FILE, TreeWriter
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import VerificationError
@@ -68,7 +68,7 @@ def read_files(vault: Vault, backup: Backup, paths: Collection[str]) -> dict[str
 
 def check(backup: Backup, directory: Path) -> None:
     """Read a restored directory, and raise VerificationError if its digest differs from the snapshot's."""
-    nodes = read_nodes(Sources({"": directory}))
+    nodes = read_nodes(SnapshotSources({"": directory}))
     if digest_of(nodes) != backup.facts["digest"]:
         files = sum(node.kind == FILE for node in nodes)
         cause = f"the restored files differ from the snapshot: found {files}, expected {backup.facts['files']}"

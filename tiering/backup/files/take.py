@@ -21,8 +21,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
-from tiering.backup.chunks import ChunkWriter, Piece, corrupt_chunks, place_of, put_list, read_list, unique
-from tiering.backup.stores.file_tree import DIRECTORY, FILE, Node, RetryingReader, walk
+from tiering.backup.chunks import ChunkRange, ChunkWriter, corrupt_chunks, place_of, put_list, read_list, unique
+from tiering.backup.stores.file_tree import DIRECTORY, FILE, RetryingReader, TreeNode, walk
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
@@ -32,7 +32,7 @@ NAMED_MAX = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Sources:
+class SnapshotSources:
     """The contents of one snapshot.
 
     Attributes:
@@ -45,15 +45,15 @@ class Sources:
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class SnapshotEntry:
     """A file, directory or symbolic link in a snapshot, with the location of its bytes."""
 
-    node: Node
-    pieces: tuple[Piece, ...] = ()
+    node: TreeNode
+    pieces: tuple[ChunkRange, ...] = ()
 
 
 def backup(
-    catalogue: Catalogue, store: StoreName, sources: Sources, now: datetime, *, source: str = "main",
+    catalogue: Catalogue, store: StoreName, sources: SnapshotSources, now: datetime, *, source: str = "main",
     progress: Progress = no_progress,
 ) -> Backup:  # fmt: skip
     """Take a snapshot of the application data or the configuration.
@@ -68,7 +68,7 @@ def backup(
     with catalogue.lease(store, source, backup_id, now):
         entries = catalogue.readable(store, source)
         writer = ChunkWriter(catalogue.vault, place_of(store, source), corrupt_chunks(catalogue, entries))
-        reading = Reading(sources, progress)
+        reading = SourceStream(sources, progress)
         writer.put(reading.blocks())
         located = writer.locate([(begin, node.size) for begin, node in reading.nodes])
         lines = (
@@ -95,7 +95,7 @@ def backup(
 
 
 def backup_if_changed(
-    catalogue: Catalogue, store: StoreName, sources: Sources, now: datetime, *, source: str = "main"
+    catalogue: Catalogue, store: StoreName, sources: SnapshotSources, now: datetime, *, source: str = "main"
 ) -> Backup | None:
     """Take a snapshot, or return None if it would equal the newest usable one."""
     usable = catalogue.backups(store, source)
@@ -104,15 +104,15 @@ def backup_if_changed(
     return backup(catalogue, store, sources, now, source=source)
 
 
-def read_nodes(sources: Sources) -> list[Node]:
+def read_nodes(sources: SnapshotSources) -> list[TreeNode]:
     """Read and hash the sources without storing anything."""
-    reading = Reading(sources)
+    reading = SourceStream(sources)
     for _ in reading.blocks():
         pass
     return [node for _, node in reading.nodes]
 
 
-class Reading:
+class SourceStream:
     """Reads sources as one stream.
 
     Attributes:
@@ -121,9 +121,9 @@ class Reading:
         skipped: the number of devices, sockets and pipes.
     """
 
-    def __init__(self, sources: Sources, progress: Progress = no_progress) -> None:
+    def __init__(self, sources: SnapshotSources, progress: Progress = no_progress) -> None:
         self._sources, self._progress = sources, progress
-        self.nodes: list[tuple[int, Node]] = []
+        self.nodes: list[tuple[int, TreeNode]] = []
         self.torn: list[str] = []
         self.skipped = 0
         self._done = 0
@@ -154,7 +154,7 @@ class Reading:
             self._done += len(text)
             yield text
 
-    def _file(self, place: Path, node: Node) -> Iterator[bytes]:
+    def _file(self, place: Path, node: TreeNode) -> Iterator[bytes]:
         began = self._done
         file = RetryingReader(place, node)
         for block in file.blocks():
@@ -173,23 +173,25 @@ class Reading:
         for parent in ["", *("/".join(parts[: end + 1]) for end in range(len(parts)))]:
             if parent not in self._made and parent not in self._sources.trees:
                 self._made.add(parent)
-                self.nodes.append((self._done, Node(parent, DIRECTORY, 0o700, 0, 0, 0)))
+                self.nodes.append((self._done, TreeNode(parent, DIRECTORY, 0o700, 0, 0, 0)))
 
 
-def _plain(path: str, size: int) -> Node:
-    return Node(path, FILE, 0o600, 0, 0, 0, size)
+def _plain(path: str, size: int) -> TreeNode:
+    return TreeNode(path, FILE, 0o600, 0, 0, 0, size)
 
 
-def digest_of(nodes: Iterable[Node]) -> str:
+def digest_of(nodes: Iterable[TreeNode]) -> str:
     """Hash a tree's paths, kinds, permissions, contents and link targets. Times and owners are excluded."""
     described = sorted((n.path, n.kind, n.mode & 0o777 if n.kind != "link" else 0, n.sha256, n.target) for n in nodes)
     return hashlib.sha256(json.dumps(described).encode()).hexdigest()
 
 
-def list_of(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[Listed]]:
+def list_of(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[SnapshotEntry]]:
     """Read a snapshot's chunk table and file list; raise CorruptCopy if they are damaged."""
     table, lines = read_list(vault, backup)
     try:
-        return table, [Listed(Node(**node), tuple(Piece(*piece) for piece in pieces)) for node, pieces in lines]
+        return table, [
+            SnapshotEntry(TreeNode(**node), tuple(ChunkRange(*piece) for piece in pieces)) for node, pieces in lines
+        ]
     except (ValueError, TypeError) as exc:
         raise CorruptCopy("read", backup.backup_id, f"its list cannot be parsed: {exc}") from exc

@@ -13,7 +13,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.interface import LATEST, Details, Restored, RestoreRequest, StoreBackups
+from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, StoreBackups
 from tiering.backup.lake.restore import check_tables, restore
 from tiering.backup.lake.take import backup as take_backup
 from tiering.backup.lake.take import inventory
@@ -113,16 +113,16 @@ class LakeBackups(StoreBackups):
 
     @override
     @contextmanager
-    def restore_to_scratch(self, at: datetime) -> Iterator[Restored]:
+    def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         backup = self.newest(at).backup
         with scratch_objects(self.scratch_dir) as endpoint:
             done = upload(self.catalogue.vault, backup, _buckets(backup, endpoint), with_attributes=False)
             facts = {"objects": done.objects, "bytes": done.size_bytes, "uncopied": backup.facts["uncopied_count"]}
             facts.update(zip(("s3_url", "s3_access_key", "s3_secret_key"), endpoint, strict=True))
-            yield Restored(self.store, self.source, backup.began_at, SecretStr(""), None, backup.backup_id, facts)
+            yield RestoredStore(self.store, self.source, backup.began_at, SecretStr(""), None, backup.backup_id, facts)
 
     @override
-    def check(self, restored: Restored) -> Sequence[Defect]:
+    def check(self, restored: RestoredStore) -> Sequence[Defect]:
         """Report objects that the backup could not copy. The contents of the others were checked on upload."""
         _, versions = inventory(self.catalogue.vault, self.catalogue.entry(restored.backup_id).backup)
         missing = [version for version in versions if version.is_current and version.problem]

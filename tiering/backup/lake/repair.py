@@ -17,7 +17,7 @@ from typing import IO
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.lake.take import LAKE, Version, inventory
+from tiering.backup.lake.take import LAKE, InventoryVersion, inventory
 from tiering.backup.vault.encrypted import Vault
 from tiering.model.backup import StoreName
 from tiering.stores.lake.compact import lock_publisher
@@ -148,6 +148,6 @@ class ObjectRepair:
         return True
 
 
-def _download_from_vault(reader: ChunkReader, version: Version, file: IO[bytes]) -> Mapping[str, str] | None:
+def _download_from_vault(reader: ChunkReader, version: InventoryVersion, file: IO[bytes]) -> Mapping[str, str] | None:
     file.writelines(reader.read(version.pieces))
     return version.attributes

@@ -16,8 +16,8 @@ from functools import partial
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.lake.take import LAKE, Version, inventory
-from tiering.backup.stores.lake import Reference, ledger_references, pointers, table_references
+from tiering.backup.lake.take import LAKE, InventoryVersion, inventory
+from tiering.backup.stores.lake import ObjectReference, ledger_references, pointers, table_references
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import AccessDenied, CorruptCopy, HeldError, InDeepArchive, NotFound, VerificationError
 from tiering.model.backup import Backup, StoredObject, StoreName
@@ -73,9 +73,9 @@ def restore(
         HeldError: an object is damaged, and overwriting was not approved; nothing was written.
         KeyMissing: the vault's key is not configured.
     """
-    search = _Search(catalogue, target, source)
+    search = _CopySearch(catalogue, target, source)
     named = pointers(database)
-    wanted: dict[str, Reference] = {}
+    wanted: dict[str, ObjectReference] = {}
     missing: list[str] = []
     for location in named.values():
         try:
@@ -108,19 +108,19 @@ def restore(
     return RestoredLake(len(named), objects, counts["present"], counts["version"], counts["vault"], len(set(missing)))
 
 
-def _add(wanted: dict[str, Reference], reference: Reference) -> None:
+def _add(wanted: dict[str, ObjectReference], reference: ObjectReference) -> None:
     """Merge a reference into `wanted`, combining what the references to one object know."""
     known = wanted.get(reference.location, reference)
     size = max(known.size, reference.size)
     needed = known.is_needed or reference.is_needed
-    wanted[reference.location] = Reference(reference.location, size, known.sha256 or reference.sha256, needed)
+    wanted[reference.location] = ObjectReference(reference.location, size, known.sha256 or reference.sha256, needed)
 
 
 @dataclass(frozen=True, slots=True)
-class _Located:
+class _CopyLocation:
     """The location of an intact copy of an object: "present", "version", "vault", or "" if there is none."""
 
-    reference: Reference
+    reference: ObjectReference
     where: str
     data: Callable[[], bytes] | None = None
     is_over: bool = False
@@ -128,33 +128,35 @@ class _Located:
 
 
 @dataclass
-class _Search:
+class _CopySearch:
     """Finds intact copies, nearest first. The source's inventories are read once, on first use."""
 
     catalogue: Catalogue
     target: S3Objects
     source: str
-    _opened: list[tuple[Backup, list[StoredObject], dict[str, list[Version]]]] | None = field(default=None, init=False)
+    _opened: list[tuple[Backup, list[StoredObject], dict[str, list[InventoryVersion]]]] | None = field(
+        default=None, init=False
+    )
 
-    def find(self, reference: Reference) -> _Located:
+    def find(self, reference: ObjectReference) -> _CopyLocation:
         key = self.target.key(reference.location)
         sha256 = reference.sha256 or self._known_hash(key, reference.size)
         is_over = False
         try:
             data = self._fetch(key)
             if _fits(data, reference.size, sha256):
-                return _Located(reference, "present")
+                return _CopyLocation(reference, "present")
             is_over = True
         except NotFound:
             pass
         except CorruptCopy:
             is_over = True
         except InDeepArchive:
-            return _Located(reference, "present")  # checking it would need a retrieval, which takes days
+            return _CopyLocation(reference, "present")  # checking it would need a retrieval, which takes days
         for version in self.target.versions_of(key):
             if not version.is_delete_marker and self._is_right(key, version.version_id, reference.size, sha256):
                 read = partial(self._attributes_of, key, version.version_id)
-                return _Located(reference, "version", partial(self._fetch, key, version.version_id), is_over, read)
+                return _CopyLocation(reference, "version", partial(self._fetch, key, version.version_id), is_over, read)
         for vault_version, table in self._copies(key):
             if _matches(vault_version, reference.size, sha256):
                 try:
@@ -162,19 +164,21 @@ class _Search:
                 except (CorruptCopy, NotFound):
                     continue
                 copied = partial(bytes_of, self.catalogue.vault, table, vault_version)
-                return _Located(reference, "vault", copied, is_over, partial(self._recorded, key, vault_version.sha256))
-        return _Located(reference, "")
+                return _CopyLocation(
+                    reference, "vault", copied, is_over, partial(self._recorded, key, vault_version.sha256)
+                )
+        return _CopyLocation(reference, "")
 
     def read(self, location: str) -> bytes:
         """Return the intact contents of a metadata object."""
-        located = self.find(Reference(location))
+        located = self.find(ObjectReference(location))
         if located.where == "present":
             return self._fetch(self.target.key(location))
         if located.data is None:
             raise NotFound("read", location, "it is neither in the bucket nor in the vault")
         return located.data()
 
-    def put(self, located: _Located) -> int:
+    def put(self, located: _CopyLocation) -> int:
         assert located.data is not None
         key, data = self.target.key(located.reference.location), located.data()
         attributes = located.attributes()
@@ -208,14 +212,14 @@ class _Search:
         fitting = [version for version, _ in self._copies(key) if size in (-1, version.size)]
         return min(fitting, key=lambda version: version.modified_at).sha256 if fitting else ""
 
-    def _copies(self, key: str) -> list[tuple[Version, list[StoredObject]]]:
+    def _copies(self, key: str) -> list[tuple[InventoryVersion, list[StoredObject]]]:
         return [(version, table) for _, table, by_key in self._inventories() for version in by_key.get(key, ())]
 
-    def _inventories(self) -> list[tuple[Backup, list[StoredObject], dict[str, list[Version]]]]:
+    def _inventories(self) -> list[tuple[Backup, list[StoredObject], dict[str, list[InventoryVersion]]]]:
         if self._opened is None:
             self._opened = []
             for entry in reversed(self.catalogue.entries(StoreName.LAKE, self.source)):
-                by_key: dict[str, list[Version]] = {}
+                by_key: dict[str, list[InventoryVersion]] = {}
                 try:
                     table, versions = inventory(self.catalogue.vault, entry.backup)
                 except (CorruptCopy, NotFound, KeyError):
@@ -242,11 +246,11 @@ def _fits(data: bytes, size: int, sha256: str) -> bool:
     return size in (-1, len(data)) and (not sha256 or hashlib.sha256(data).hexdigest() == sha256)
 
 
-def _matches(version: Version, size: int, sha256: str) -> bool:
+def _matches(version: InventoryVersion, size: int, sha256: str) -> bool:
     return size in (-1, version.size) and (not sha256 or version.sha256 == sha256)
 
 
-def bytes_of(vault: Vault, table: Sequence[StoredObject], version: Version) -> bytes:
+def bytes_of(vault: Vault, table: Sequence[StoredObject], version: InventoryVersion) -> bytes:
     """Read an object version from the vault; raise CorruptCopy if its size or hash is wrong."""
     with ChunkReader(vault, table) as reader:
         data = b"".join(reader.read(version.pieces))
@@ -276,7 +280,7 @@ def check_tables(vault: Vault, backup: Backup) -> int:
 
     pointed = backup.facts["pointers"]
     assert isinstance(pointed, dict)
-    wanted: dict[str, Reference] = {}
+    wanted: dict[str, ObjectReference] = {}
     for location in pointed.values():
         for reference in table_references(location, read):
             _add(wanted, reference)

@@ -22,7 +22,7 @@ from datetime import UTC, datetime
 from typing import IO, Any, cast
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
-from tiering.backup.chunks import ChunkWriter, Piece, corrupt_chunks, place_of, put_list, read_list, unique
+from tiering.backup.chunks import ChunkRange, ChunkWriter, corrupt_chunks, place_of, put_list, read_list, unique
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import AccessDenied, CorruptCopy, InDeepArchive, NotFound
 from tiering.model.backup import Backup, BackupKind, BackupState, StoredObject, StoreName
@@ -39,7 +39,7 @@ IN_MEMORY = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Version:
+class InventoryVersion:
     """One object version in an inventory.
 
     Attributes:
@@ -62,7 +62,7 @@ class Version:
     sha256: str = ""
     problem: str = ""
     attributes: Mapping[str, str] | None = None
-    pieces: tuple[Piece, ...] = ()
+    pieces: tuple[ChunkRange, ...] = ()
 
     @property
     def is_current(self) -> bool:
@@ -110,7 +110,7 @@ def backup(
         listed = [version for role in sorted(buckets) for version in _list(role, buckets[role])]
         fresh = [version for version in listed if not version.is_deletion and version.identity not in known]
         writer = ChunkWriter(catalogue.vault, place_of(StoreName.LAKE, source), avoid)
-        reading = _Reading(buckets, fresh, progress)
+        reading = _VersionStream(buckets, fresh, progress)
         writer.put(reading.blocks())
         listed = [version for version in listed if version.identity not in reading.gone]
         fresh = [version for version in fresh if version.identity not in reading.gone]
@@ -139,7 +139,7 @@ def backup(
     return taken
 
 
-def inventory(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[Version]]:
+def inventory(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[InventoryVersion]]:
     """Read an inventory's chunk table and object versions; raise CorruptCopy if they are damaged."""
     table, lines = read_list(vault, backup)
     try:
@@ -148,38 +148,40 @@ def inventory(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[Ve
         raise CorruptCopy("read", backup.backup_id, f"its list cannot be parsed: {exc}") from exc
 
 
-def _version(*line: Any) -> Version:
+def _version(*line: Any) -> InventoryVersion:
     *fields, pieces = line
-    return replace(Version(*fields), pieces=tuple(Piece(*piece) for piece in pieces))
+    return replace(InventoryVersion(*fields), pieces=tuple(ChunkRange(*piece) for piece in pieces))
 
 
 @dataclass(frozen=True, slots=True)
-class _Kept:
+class _CopiedVersion:
     """A version that an earlier inventory has copied, with its chunks."""
 
-    version: Version
+    version: InventoryVersion
     chunks: tuple[StoredObject, ...]
 
 
-def _known(table: list[StoredObject], versions: list[Version], avoid: set[str]) -> dict[tuple[object, ...], _Kept]:
+def _known(
+    table: list[StoredObject], versions: list[InventoryVersion], avoid: set[str]
+) -> dict[tuple[object, ...], _CopiedVersion]:
     """Return the versions of which an earlier inventory has an intact copy."""
     kept = {}
     for version in versions:
         chunks = tuple(table[piece.chunk] for piece in version.pieces)
         if version.sha256 and not any(chunk.name in avoid for chunk in chunks):
-            kept[version.identity] = _Kept(version, chunks)
+            kept[version.identity] = _CopiedVersion(version, chunks)
     return kept
 
 
 def _with_attributes(
-    buckets: Mapping[str, ObjectStore], listed: list[Version], earlier: list[Version]
-) -> list[Version]:
+    buckets: Mapping[str, ObjectStore], listed: list[InventoryVersion], earlier: list[InventoryVersion]
+) -> list[InventoryVersion]:
     """Add the attributes of the current versions. Each takes a request, so those of the last inventory are reused."""
     known = {(one.identity, one.version_id, one.modified_at): one.attributes for one in earlier}
     versions = [replace(one, attributes=known.get((one.identity, one.version_id, one.modified_at))) for one in listed]
     denied: list[AccessDenied] = []
 
-    def read(version: Version) -> Version:
+    def read(version: InventoryVersion) -> InventoryVersion:
         bucket = buckets[version.bucket]
         try:
             if isinstance(bucket, S3Objects) and not denied:
@@ -201,10 +203,10 @@ def _with_attributes(
 
 def _renamed(
     buckets: Mapping[str, ObjectStore],
-    fresh: list[Version],
+    fresh: list[InventoryVersion],
     done: Mapping[tuple[object, ...], tuple[int, str, str]],
-    known: Mapping[tuple[object, ...], _Kept],
-) -> dict[tuple[object, ...], _Kept]:
+    known: Mapping[tuple[object, ...], _CopiedVersion],
+) -> dict[tuple[object, ...], _CopiedVersion]:
     """Match unreadable objects that were moved to an archive class with their earlier copies in the vault.
 
     The move changes an object's ETag if the bucket uses KMS encryption or the object was a multipart upload.
@@ -221,16 +223,16 @@ def _renamed(
     return found
 
 
-def _list(role: str, bucket: ObjectStore) -> Iterator[Version]:
+def _list(role: str, bucket: ObjectStore) -> Iterator[InventoryVersion]:
     for version in bucket.versions():
         at = version.modified_at.isoformat()
-        yield Version(
+        yield InventoryVersion(
             role, version.key, version.version_id, version.etag, version.size, at, version.is_latest,
             version.is_delete_marker,
         )  # fmt: skip
 
 
-class _Reading:
+class _VersionStream:
     """Reads object versions as one stream, with read-ahead.
 
     Attributes:
@@ -238,9 +240,9 @@ class _Reading:
         gone: versions that were permanently deleted after the listing, and are excluded from the backup.
     """
 
-    def __init__(self, buckets: Mapping[str, ObjectStore], fresh: list[Version], progress: Progress) -> None:
+    def __init__(self, buckets: Mapping[str, ObjectStore], fresh: list[InventoryVersion], progress: Progress) -> None:
         self._buckets, self._progress = buckets, progress
-        self._alike: dict[tuple[object, ...], list[Version]] = {}
+        self._alike: dict[tuple[object, ...], list[InventoryVersion]] = {}
         for version in fresh:
             self._alike.setdefault(version.identity, []).append(version)
         self.done: dict[tuple[object, ...], tuple[int, str, str]] = {}
@@ -251,7 +253,7 @@ class _Reading:
         """Yield the stream."""
         with ThreadPoolExecutor(AT_ONCE, "lake") as pool:
             left = deque(alike.pop() for alike in self._alike.values())
-            waiting = deque[tuple[Version, Future[IO[bytes]]]]()
+            waiting = deque[tuple[InventoryVersion, Future[IO[bytes]]]]()
             while left or waiting:
                 while left and len(waiting) < AT_ONCE:
                     upcoming = left.popleft()
@@ -272,11 +274,11 @@ class _Reading:
                     continue
                 yield from self._stream(version, file)
 
-    def _is_listed(self, version: Version) -> bool:
+    def _is_listed(self, version: InventoryVersion) -> bool:
         found = self._buckets[version.bucket].versions(version.key)
         return any((one.key, one.version_id) == (version.key, version.version_id) for one in found)
 
-    def _stream(self, version: Version, file: IO[bytes]) -> Iterator[bytes]:
+    def _stream(self, version: InventoryVersion, file: IO[bytes]) -> Iterator[bytes]:
         began, digest = self._at, hashlib.sha256()
         with file:
             while block := file.read(BLOCK):
@@ -286,7 +288,7 @@ class _Reading:
                 yield block
         self.done[version.identity] = (began, digest.hexdigest(), "")
 
-    def _fetch(self, version: Version) -> IO[bytes]:
+    def _fetch(self, version: InventoryVersion) -> IO[bytes]:
         file = cast(IO[bytes], tempfile.SpooledTemporaryFile(max_size=IN_MEMORY))  # noqa: SIM115 (closed when streamed)
         with ExitStack() as unless_whole:
             unless_whole.push(file)
@@ -299,11 +301,11 @@ class _Reading:
 
 
 def _assemble(
-    listed: list[Version],
-    known: Mapping[tuple[object, ...], _Kept],
+    listed: list[InventoryVersion],
+    known: Mapping[tuple[object, ...], _CopiedVersion],
     done: Mapping[tuple[object, ...], tuple[int, str, str]],
     writer: ChunkWriter,
-) -> tuple[list[StoredObject], list[Version]]:
+) -> tuple[list[StoredObject], list[InventoryVersion]]:
     """Build one table from the new and the reused chunks, and locate every version in it."""
     table, numbers = list(writer.table), {stored.name: at for at, stored in enumerate(writer.table)}
     copied = [(identity, outcome) for identity, outcome in done.items() if outcome[1]]

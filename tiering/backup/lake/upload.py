@@ -13,7 +13,7 @@ from typing import IO
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.lake.take import AT_ONCE, IN_MEMORY, LAKE, Version, inventory
+from tiering.backup.lake.take import AT_ONCE, IN_MEMORY, LAKE, InventoryVersion, inventory
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import AlreadyExists
 from tiering.model.backup import Backup
@@ -23,7 +23,7 @@ from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
 
 
 @dataclass(frozen=True, slots=True)
-class Uploaded:
+class UploadResult:
     """The result of an upload.
 
     Attributes:
@@ -49,11 +49,11 @@ def upload(
     vault: Vault,
     backup: Backup,
     buckets: Mapping[str, S3Objects],
-    is_wanted: Callable[[Version], bool] = lambda _: True,
+    is_wanted: Callable[[InventoryVersion], bool] = lambda _: True,
     progress: Progress = no_progress,
     *,
     with_attributes: bool = True,
-) -> Uploaded:
+) -> UploadResult:
     """Upload the current objects of an inventory to `buckets`, by role. Existing keys are left as they are.
 
     Missing buckets are created. After an interruption, another call uploads the rest.
@@ -84,10 +84,10 @@ def upload(
         for future in running:
             future.result()
     unlocked = sum(has_lock(one.attributes) for one in missing if one.bucket not in lockable)
-    return Uploaded(len(copied), sum(one.size for one in missing), unlocked, len(current) - len(copied))
+    return UploadResult(len(copied), sum(one.size for one in missing), unlocked, len(current) - len(copied))
 
 
-def find_lost_buckets(versions: Sequence[Version], buckets: Mapping[str, S3Objects]) -> list[str]:
+def find_lost_buckets(versions: Sequence[InventoryVersion], buckets: Mapping[str, S3Objects]) -> list[str]:
     """Return the roles of the buckets that have none of an inventory's data, as opposed to lacking some of it.
 
     Only table files count in the lake bucket, because a running platform writes its own records there again.
@@ -102,14 +102,14 @@ def find_lost_buckets(versions: Sequence[Version], buckets: Mapping[str, S3Objec
     return lost
 
 
-def _buffered(reader: ChunkReader, version: Version) -> IO[bytes]:
+def _buffered(reader: ChunkReader, version: InventoryVersion) -> IO[bytes]:
     file = tempfile.SpooledTemporaryFile(max_size=IN_MEMORY)  # noqa: SIM115 (closed by _put)
     for data in reader.read(version.pieces):
         file.write(data)
     return file
 
 
-def _put(bucket: S3Objects, version: Version, file: IO[bytes], may_lock: bool) -> None:
+def _put(bucket: S3Objects, version: InventoryVersion, file: IO[bytes], may_lock: bool) -> None:
     with file, suppress(AlreadyExists):  # written since the listing, or by an attempt whose response was lost
         file.seek(0)
         sha256 = version.sha256 or hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]

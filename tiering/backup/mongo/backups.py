@@ -15,11 +15,11 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.interface import Details, Restored, RestoreRequest, StoreBackups
+from tiering.backup.interface import Details, RestoredStore, RestoreRequest, StoreBackups
 from tiering.backup.mongo import standalone
 from tiering.backup.mongo.restore import reach_of, restore
 from tiering.backup.mongo.standalone import is_standalone
-from tiering.backup.mongo.take import Dumped, collections_of, ensure_incarnation
+from tiering.backup.mongo.take import DumpedCollection, collections_of, ensure_incarnation
 from tiering.backup.mongo.take import backup as take_backup
 from tiering.backup.mongo.timelines import archived_until, ends_wall, survey
 from tiering.backup.mongo.window import read_window
@@ -34,9 +34,9 @@ from tiering.model.recovery import Beat, Defect, Window
 from tiering.model.text import plural
 from tiering.settings import Settings
 from tiering.stores.bson.batches import hash_batches
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.server.connection import MongoServer, with_database
-from tiering.stores.mongo.server.entries import Position
+from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.servers.heartbeat import COLLECTION, MongoBeats
 from tiering.stores.servers.shapes import mongo_shape
 
@@ -78,7 +78,7 @@ class MongoBackups(StoreBackups):
             details.update(objects=len(backup.objects), bytes=backup.size_bytes)
         return details
 
-    def _verify_collection(self, backup: Backup, dumped: Dumped, progress: Progress) -> None:
+    def _verify_collection(self, backup: Backup, dumped: DumpedCollection, progress: Progress) -> None:
         count, total = 0, 0
         if dumped.objects:
             with self.catalogue.vault.stream(dumped.objects) as stream:
@@ -103,7 +103,7 @@ class MongoBackups(StoreBackups):
             with _unsupported_on_other_version(backup, url):
                 reach = reach_of(backup, self.catalogue.logs(self.store, backup.source, backup.incarnation))
                 done = restore(
-                    self.catalogue, str(max(Position.parse(backup.ends), reach.preceding)), url, now=now,
+                    self.catalogue, str(max(OplogPosition.parse(backup.ends), reach.preceding)), url, now=now,
                     source=backup.source, backup_id=backup.backup_id, progress=progress,
                 )  # fmt: skip
             details.update(at=done.at, documents=done.documents, entries=done.entries, beats=_check_heartbeats(url))
@@ -146,16 +146,16 @@ class MongoBackups(StoreBackups):
 
     @override
     @contextmanager
-    def restore_to_scratch(self, at: datetime) -> Iterator[Restored]:
+    def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         with self.scratch_server(self.scratch_dir) as url:
             done = restore(self.catalogue, self._target(at), url, now=at, source=self.source)
             facts = {"documents": done.documents, "entries": done.entries, "position": done.at}
             backup = self.catalogue.entry(done.backup_id).backup
             complete_at = backup.began_at if is_standalone(backup) else at
-            yield Restored(self.store, self.source, complete_at, url, None, done.backup_id, facts)
+            yield RestoredStore(self.store, self.source, complete_at, url, None, done.backup_id, facts)
 
     @override
-    def check(self, restored: Restored) -> Sequence[Defect]:
+    def check(self, restored: RestoredStore) -> Sequence[Defect]:
         """Count the documents again: a TTL index may have deleted some since the restore."""
         with MongoServer(restored.url, "restored MongoDB") as server:
             collections = [shape.namespace for shape in server.shapes() if shape.kind == "collection"]
@@ -165,12 +165,12 @@ class MongoBackups(StoreBackups):
         return (Defect("ttl_deletion", self.subject, f"found {plural(count, 'document')} of {expected} restored"),)
 
     @override
-    def heartbeats(self, restored: Restored, site: Mapping[str, str]) -> list[Beat] | None:
+    def heartbeats(self, restored: RestoredStore, site: Mapping[str, str]) -> list[Beat] | None:
         with _connect(restored.url, site.get("hot_mongo", "trading")) as documents:
             return MongoBeats(self.subject, documents).read(BEATS_MAX)
 
     @override
-    def shapes(self, restored: Restored, site: Mapping[str, str]) -> Mapping[str, Mapping[str, str]]:
+    def shapes(self, restored: RestoredStore, site: Mapping[str, str]) -> Mapping[str, Mapping[str, str]]:
         shapes = {}
         for name in {site[key] for key in ("hot_mongo", "warm_mongo") if site.get(key)}:
             with _connect(restored.url, name) as documents:
@@ -193,8 +193,8 @@ class MongoBackups(StoreBackups):
         holes = list(timelines.holes())
         for name in {backup.incarnation for backup in backups}:
             for older, newer in pairwise(backup for backup in backups if backup.incarnation == name):
-                if (reach := reach_of(older, logs[name])) <= Position.parse(newer.ends):
-                    reached = [span for span in logs[name] if Position.parse(span.ends) == reach]
+                if (reach := reach_of(older, logs[name])) <= OplogPosition.parse(newer.ends):
+                    reached = [span for span in logs[name] if OplogPosition.parse(span.ends) == reach]
                     holes.append((self._latest_time(older, reached), ends_wall(newer)))
         current = timelines.current
         own = [backup for backup in backups if current is None or backup.incarnation == current.name]
@@ -207,7 +207,7 @@ class MongoBackups(StoreBackups):
 
     def _latest_time(self, backup: Backup, ranges: Sequence[LogRange]) -> datetime:
         """Return the latest time that is recoverable from a backup and these oplog ranges."""
-        later = [span for span in ranges if Position.parse(span.ends) > Position.parse(backup.ends).following]
+        later = [span for span in ranges if OplogPosition.parse(span.ends) > OplogPosition.parse(backup.ends).following]
         return max([ends_wall(backup), *archived_until(self.catalogue, later)])
 
     @override
@@ -233,7 +233,7 @@ class MongoBackups(StoreBackups):
             newest = own[-1]
         logs = self.catalogue.logs(self.store, self.source, newest.incarnation)
         reach = reach_of(newest, logs)
-        later = [log for log in logs if Position.parse(log.begins) > reach]
+        later = [log for log in logs if OplogPosition.parse(log.begins) > reach]
         return [f"{reach} to {later[0].begins}"] if later else []
 
     @override
@@ -282,5 +282,5 @@ def _check_heartbeats(url: SecretStr) -> int:
     return count
 
 
-def _connect(url: SecretStr, database: str) -> closing[Documents]:
-    return closing(Documents(with_database(url, database), "restored MongoDB"))
+def _connect(url: SecretStr, database: str) -> closing[MongoDatabase]:
+    return closing(MongoDatabase(with_database(url, database), "restored MongoDB"))

@@ -29,7 +29,7 @@ from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, KeyMissing, StoreUnavailable, TransientError
 from tiering.model.backup import LogRange, StoreName
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
-from tiering.stores.mongo.server.entries import Position, joined, merged, parse, wall_of_raw
+from tiering.stores.mongo.server.entries import OplogPosition, joined, merged, parse, wall_of_raw
 
 BATCH_SECONDS = 0.5
 QUIET_SECONDS = 5.0
@@ -46,7 +46,7 @@ Clock = Callable[[], datetime]
 
 
 @dataclass(frozen=True, slots=True)
-class Gap:
+class OplogGap:
     """A range of the oplog that is missing from the archive.
 
     Attributes:
@@ -62,7 +62,7 @@ class Gap:
 
 
 @dataclass(frozen=True, slots=True)
-class Archived:
+class OplogProgress:
     """The progress of the archive, reported after every range.
 
     Attributes:
@@ -85,11 +85,11 @@ class Archived:
 
 
 @dataclass(frozen=True, slots=True)
-class _Archive:
+class _ArchiveEnd:
     """The end of one incarnation's archive, and the entries at its last position."""
 
-    at: Position
-    ends: Position
+    at: OplogPosition
+    ends: OplogPosition
     last: list[bytes]
 
 
@@ -100,8 +100,8 @@ def stream(
     *,
     clock: Clock,
     stop: threading.Event,
-    on_archived: Callable[[Archived], None] = lambda _: None,
-    on_gap: Callable[[Gap], None] = lambda _: None,
+    on_archived: Callable[[OplogProgress], None] = lambda _: None,
+    on_gap: Callable[[OplogGap], None] = lambda _: None,
     on_trouble: Callable[[TransientError], None] = lambda _: None,
 ) -> None:
     """Archive until `stop` is set, then store the entries already received and return.
@@ -115,18 +115,18 @@ def stream(
                 MongoServer(url, source, PATIENCE_SECONDS) as server,
                 catalogue.lease(StoreName.MONGODB, f"{source}.oplog", f"archiver {threading.get_native_id()}", clock()),
             ):
-                _Archiver(catalogue, server, source, clock, on_archived, on_gap).run(stop)
+                _OplogArchiver(catalogue, server, source, clock, on_archived, on_gap).run(stop)
         except TransientError as exc:
             on_trouble(exc)
             stop.wait(RETRY_SECONDS)
 
 
-def needs_backup(catalogue: Catalogue, archived: Archived) -> bool:
+def needs_backup(catalogue: Catalogue, archived: OplogProgress) -> bool:
     """Return whether no usable backup reaches this point of the archive without a gap."""
     backups = catalogue.backups(StoreName.MONGODB, archived.source)
     logs = catalogue.logs(StoreName.MONGODB, archived.source, archived.incarnation)
     own = [backup for backup in reversed(backups) if backup.incarnation == archived.incarnation]
-    return not any(reach_of(backup, logs) >= Position.parse(archived.through) for backup in own)
+    return not any(reach_of(backup, logs) >= OplogPosition.parse(archived.through) for backup in own)
 
 
 def merge(catalogue: Catalogue, source: str, incarnation: str, count: int = SMALL_COUNT) -> int:
@@ -138,13 +138,17 @@ def merge(catalogue: Catalogue, source: str, incarnation: str, count: int = SMAL
     Raises:
         CorruptCopy: a range or the merged object is damaged; nothing was deleted.
     """
-    ranges = sorted(catalogue.logs(StoreName.MONGODB, source, incarnation), key=lambda span: Position.parse(span.ends))
+    ranges = sorted(
+        catalogue.logs(StoreName.MONGODB, source, incarnation), key=lambda span: OplogPosition.parse(span.ends)
+    )
     try:
         return _merge(catalogue, ranges[:-1], count)
     except KeyMissing:
         # What follows a readable backup was stored after the key was replaced.
         own = [backup for backup in catalogue.backups(StoreName.MONGODB, source) if backup.incarnation == incarnation]
-        later = [span for span in ranges[:-1] if own and Position.parse(span.begins) > Position.parse(own[-1].ends)]
+        later = [
+            span for span in ranges[:-1] if own and OplogPosition.parse(span.begins) > OplogPosition.parse(own[-1].ends)
+        ]
         with suppress(KeyMissing):
             return _merge(catalogue, later, count)
         return 0
@@ -156,7 +160,7 @@ def _merge(catalogue: Catalogue, ranges: list[LogRange], count: int) -> int:
         return 0
     with ThreadPoolExecutor(_READERS, "oplog") as pool:
         entries = merged(pool.map(lambda span: read_range(catalogue, span), run))
-    ends = max((span.ends for span in run), key=Position.parse)
+    ends = max((span.ends for span in run), key=OplogPosition.parse)
     if any((span.begins, span.ends) == (run[0].begins, ends) for span in run):
         return 0  # one range contains the others (archives of SecantusDB), so the merged name is taken
     data = joined(entries)
@@ -168,15 +172,15 @@ def _merge(catalogue: Catalogue, ranges: list[LogRange], count: int) -> int:
 
 
 @dataclass(slots=True)
-class _Archiver:
+class _OplogArchiver:
     """Archives the oplog over one connection."""
 
     catalogue: Catalogue
     server: MongoServer
     source: str
     clock: Clock
-    on_archived: Callable[[Archived], None]
-    on_gap: Callable[[Gap], None]
+    on_archived: Callable[[OplogProgress], None]
+    on_gap: Callable[[OplogGap], None]
     stored: int = 0
 
     def run(self, stop: threading.Event) -> None:
@@ -196,7 +200,7 @@ class _Archiver:
                 waiting, ends = self._overlapping(cursor, archived, incarnation)
             elif self.catalogue.logs(StoreName.MONGODB, self.source):
                 reason = "the archive cannot be continued: the server was restored or replaced, or the key is lost"
-                self.on_gap(Gap(self.source, incarnation, "", str(ends), reason))
+                self.on_gap(OplogGap(self.source, incarnation, "", str(ends), reason))
             stored_at, rounds = time.monotonic(), LAST_ROUNDS
             while True:
                 is_stopping = stop.is_set()
@@ -219,12 +223,12 @@ class _Archiver:
                     if cursor.has_all or not rounds:
                         return
 
-    def _resume(self, incarnation: str) -> _Archive | None:
+    def _resume(self, incarnation: str) -> _ArchiveEnd | None:
         """Find where to resume: at the end of this incarnation's archive, or else of its newest backup."""
         ranges = self.catalogue.logs(StoreName.MONGODB, self.source, incarnation)
         if not ranges:
             return self._resume_backup(incarnation)
-        newest = max(ranges, key=lambda span: Position.parse(span.ends))
+        newest = max(ranges, key=lambda span: OplogPosition.parse(span.ends))
         try:
             entries = merged([read_range(self.catalogue, newest)])
         except KeyMissing:
@@ -235,28 +239,28 @@ class _Archiver:
         # A forced failover can lose entries that a backup has and the archive lacks. The oplog must not continue it.
         if (backed_up := self._resume_backup(incarnation, at)) and not self._has(backed_up):
             return backed_up
-        return _Archive(at, Position.parse(newest.ends), [raw for position, raw in entries if position == at])
+        return _ArchiveEnd(at, OplogPosition.parse(newest.ends), [raw for position, raw in entries if position == at])
 
-    def _has(self, archived: _Archive) -> bool:
+    def _has(self, archived: _ArchiveEnd) -> bool:
         """Return whether the server's oplog has the entries at a position."""
         self.server.await_majority()
         with OplogCursor(self.server, archived.at) as cursor:
             return [raw for position, raw in _first_entries(cursor) if position == archived.at] == archived.last
 
-    def _resume_backup(self, incarnation: str, after: Position | None = None) -> _Archive | None:
+    def _resume_backup(self, incarnation: str, after: OplogPosition | None = None) -> _ArchiveEnd | None:
         backups = self.catalogue.backups(StoreName.MONGODB, self.source)
         usable = [backup for backup in backups if backup.incarnation == incarnation]
-        if not usable or (after is not None and Position.parse(usable[-1].ends) <= after):
+        if not usable or (after is not None and OplogPosition.parse(usable[-1].ends) <= after):
             return None
-        ends = Position.parse(usable[-1].ends)
+        ends = OplogPosition.parse(usable[-1].ends)
         last: list[RawEntry] = []
         for part in read_window(self.catalogue.vault, usable[-1]):
             last = [entry for entry in (*last, *part) if entry[0] == part[-1][0]]
-        return _Archive(last[0][0] if last else ends, ends.following, [raw for _, raw in last])
+        return _ArchiveEnd(last[0][0] if last else ends, ends.following, [raw for _, raw in last])
 
     def _overlapping(
-        self, cursor: OplogCursor, archived: _Archive, incarnation: str
-    ) -> tuple[list[RawEntry], Position]:
+        self, cursor: OplogCursor, archived: _ArchiveEnd, incarnation: str
+    ) -> tuple[list[RawEntry], OplogPosition]:
         """Check that the oplog still has the last archived entry. Return the later ones, and the next range's start."""
         entries = _first_entries(cursor)
         at_last = [raw for position, raw in entries if position == archived.at]
@@ -265,11 +269,11 @@ class _Archiver:
         resumes = entries[0][0] if entries else self.server.now()
         has_last = bool(entries) and entries[0][0] == archived.at
         reason = "the oplog has a different entry there" if has_last else "the oplog no longer reaches back to it"
-        self.on_gap(Gap(self.source, incarnation, str(archived.at), str(resumes), reason))
+        self.on_gap(OplogGap(self.source, incarnation, str(archived.at), str(resumes), reason))
         # The next range must not touch the last one, or a restore would replay across the gap.
         return entries, max(resumes, archived.ends.following)
 
-    def _store(self, incarnation: str, ends: Position, entries: list[RawEntry]) -> Position:
+    def _store(self, incarnation: str, ends: OplogPosition, entries: list[RawEntry]) -> OplogPosition:
         """Store entries in the vault, and return the new end of the archive."""
         entries = [entry for entry in entries if entry[0] >= ends]
         if not entries:
@@ -288,7 +292,9 @@ class _Archiver:
         current = self.server.incarnation()
         return current is None or current.is_restoring or current.name != incarnation
 
-    def _put(self, incarnation: str, begins: Position, ends: Position, entries: list[RawEntry]) -> Position:
+    def _put(
+        self, incarnation: str, begins: OplogPosition, ends: OplogPosition, entries: list[RawEntry]
+    ) -> OplogPosition:
         data = joined(entries)
         try:
             self.catalogue.put_log(StoreName.MONGODB, self.source, incarnation, 0, str(begins), str(ends), data)
@@ -297,7 +303,7 @@ class _Archiver:
             raise CommitConflict("archive", self.source, f"range {begins} already exists", hint) from exc
         self.stored += 1
         wall = wall_of_raw(entries[-1][1])
-        self.on_archived(Archived(self.source, incarnation, str(ends), len(entries), wall, self.clock()))
+        self.on_archived(OplogProgress(self.source, incarnation, str(ends), len(entries), wall, self.clock()))
         return ends
 
 

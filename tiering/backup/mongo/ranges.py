@@ -9,7 +9,7 @@ from tiering.backup.stores.mongo.oplog import RawEntry
 from tiering.errors import NotFound
 from tiering.model.backup import LogRange
 from tiering.stores.limits import LOG_RATIO_MAX
-from tiering.stores.mongo.server.entries import Position, merged
+from tiering.stores.mongo.server.entries import OplogPosition, merged
 
 
 def read_range(catalogue: Catalogue, span: LogRange) -> bytes:
@@ -23,7 +23,7 @@ def read_newest(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[RawEnt
     Raises:
         NotFound: the range is gone, and no other range contains it.
     """
-    last = max(ranges, key=lambda span: Position.parse(span.ends))
+    last = max(ranges, key=lambda span: OplogPosition.parse(span.ends))
     try:
         return merged([read_range(catalogue, last)])
     except NotFound:
@@ -40,5 +40,5 @@ def find_successor(catalogue: Catalogue, gone: LogRange, known: Collection[str])
 
 def contains(outer: LogRange, inner: LogRange) -> bool:
     """Return whether one range includes another."""
-    begins, ends = Position.parse(outer.begins), Position.parse(outer.ends)
-    return begins <= Position.parse(inner.begins) and Position.parse(inner.ends) <= ends
+    begins, ends = OplogPosition.parse(outer.begins), OplogPosition.parse(outer.ends)
+    return begins <= OplogPosition.parse(inner.begins) and OplogPosition.parse(inner.ends) <= ends

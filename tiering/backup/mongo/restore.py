@@ -24,18 +24,18 @@ from tiering.backup.mongo.timelines import ends_wall, survey
 from tiering.backup.mongo.window import read_window
 from tiering.backup.stores.mongo import layout
 from tiering.backup.stores.mongo.oplog import RawEntry
-from tiering.backup.stores.mongo.replay import Replay
+from tiering.backup.stores.mongo.replay import OplogReplay
 from tiering.errors import AlreadyExists, BadArgument, CorruptCopy, FingerprintMismatch, HeldError, NotFound
 from tiering.model.backup import Backup, BackupState, LogRange, StoreName
 from tiering.model.text import plural
 from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.stores.mongo.server.connection import Incarnation, MongoServer
 from tiering.stores.mongo.server.dump import clear
-from tiering.stores.mongo.server.entries import Position, is_command, joined, merged, touched, wall_of_raw
+from tiering.stores.mongo.server.entries import OplogPosition, is_command, joined, merged, touched, wall_of_raw
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class OplogTarget:
     """A recovery target. With neither attribute set, it is the end of the archive.
 
     Attributes:
@@ -43,11 +43,11 @@ class Target:
         time: the last write time to apply, by the server's clock.
     """
 
-    position: Position | None = None
+    position: OplogPosition | None = None
     time: datetime | None = None
 
     @classmethod
-    def parse(cls, text: str) -> Target:
+    def parse(cls, text: str) -> OplogTarget:
         """Parse `latest`, `seconds,increment` or a timestamp with time zone; raise BadArgument for anything else."""
         if text == LATEST:
             return cls()
@@ -55,7 +55,7 @@ class Target:
         if "," not in text:
             return cls(time=parse_instant(text, hint))
         try:
-            return cls(position=Position.parse(text))
+            return cls(position=OplogPosition.parse(text))
         except ValueError:
             raise BadArgument("read", repr(text), "it is not a position in MongoDB's oplog", hint) from None
 
@@ -64,7 +64,7 @@ class Target:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class MongoRestorePlan:
     """The inputs of a restore, selected before anything is written.
 
     Attributes:
@@ -75,7 +75,7 @@ class Plan:
 
     backup: Backup
     ranges: tuple[LogRange, ...]
-    until: Position
+    until: OplogPosition
     until_at: datetime
 
 
@@ -121,7 +121,7 @@ def restore(
         CorruptCopy: an object is damaged. This is detected before anything is written, unless only replay reveals it.
         FingerprintMismatch: the documents read back differ from those written.
     """
-    plan = prepare(catalogue, Target.parse(target), source, backup_id, progress, timeline)
+    plan = prepare(catalogue, OplogTarget.parse(target), source, backup_id, progress, timeline)
     with MongoServer(into, "restore") as server:
         _require_approval(server, is_approved)
         incarnation = _next_incarnation(catalogue, server, plan, is_side_copy)
@@ -129,7 +129,7 @@ def restore(
         # First, so that a running archiver does not store the drops as part of the old timeline.
         server.record_incarnation(replace(incarnation, is_restoring=True), note=note, now=now)
         clear(server)
-        replay = Replay(server)
+        replay = OplogReplay(server)
         load_backup(catalogue, plan.backup, replay, progress)
         for entries in read_log(catalogue, plan):
             replay.apply(entries, may_be_newer=False)
@@ -142,11 +142,11 @@ def restore(
         _build_indexes(replay, plan.backup)
         server.record_incarnation(incarnation, note=note, now=now)
     documents = sum(content.count for content in replay.contents.values())
-    at = str(max(replay.at or plan.until, Position.parse(plan.backup.ends)))
+    at = str(max(replay.at or plan.until, OplogPosition.parse(plan.backup.ends)))
     return RestoredServer(plan.backup.backup_id, at, replay.written_at, incarnation.name, documents, replay.entries)
 
 
-def _build_indexes(replay: Replay, backup: Backup) -> None:
+def _build_indexes(replay: OplogReplay, backup: Backup) -> None:
     try:
         replay.finish()
     except AlreadyExists as exc:
@@ -156,7 +156,9 @@ def _build_indexes(replay: Replay, backup: Backup) -> None:
         raise CorruptCopy("restore", exc.subject, cause, "Take a new backup, or restore an earlier one.") from None
 
 
-def _next_incarnation(catalogue: Catalogue, server: MongoServer, plan: Plan, is_side_copy: bool) -> Incarnation:
+def _next_incarnation(
+    catalogue: Catalogue, server: MongoServer, plan: MongoRestorePlan, is_side_copy: bool
+) -> Incarnation:
     if is_side_copy and (present := server.incarnation()):
         backups = catalogue.backups(StoreName.MONGODB, plan.backup.source)
         is_side_copy = all(backup.incarnation != present.name for backup in backups)
@@ -166,12 +168,12 @@ def _next_incarnation(catalogue: Catalogue, server: MongoServer, plan: Plan, is_
 
 def prepare(
     catalogue: Catalogue,
-    target: Target,
+    target: OplogTarget,
     source: str,
     backup_id: str | None = None,
     progress: Progress = no_progress,
     timeline: str = "",
-) -> Plan:
+) -> MongoRestorePlan:
     """Select the backup and the oplog ranges for a target, and read and check them without writing anything.
 
     Raises:
@@ -180,20 +182,24 @@ def prepare(
     """
     backup = _choose(catalogue, target, source, backup_id, timeline)
     if is_standalone(backup):
-        if target not in (Target(), Target(Position.parse(backup.ends)), Target(time=ends_wall(backup))):
+        if target not in (
+            OplogTarget(),
+            OplogTarget(OplogPosition.parse(backup.ends)),
+            OplogTarget(time=ends_wall(backup)),
+        ):
             hint = f"Omit --to, and use --backup {backup.backup_id}, which ended at {ends_wall(backup).isoformat()}."
             raise _unreachable(target, source, "the server was backed up without an oplog, so there is no PITR", hint)
-        target = Target()
+        target = OplogTarget()
     ranges, reach = _reach(backup, _logs_of(catalogue, backup), target)
     with ThreadPoolExecutor(4, "verify") as pool:
         for size_bytes in pool.map(lambda part: len(catalogue.vault.fetch(part)), backup.objects):
             progress(size_bytes, "verify")
     until, until_at = _last(catalogue, backup, ranges, reach, target, progress)
-    kept = tuple(span for span in ranges if Position.parse(span.begins) <= until)
-    return Plan(backup, kept, until, until_at)
+    kept = tuple(span for span in ranges if OplogPosition.parse(span.begins) <= until)
+    return MongoRestorePlan(backup, kept, until, until_at)
 
 
-def _choose(catalogue: Catalogue, target: Target, source: str, backup_id: str | None, timeline: str) -> Backup:
+def _choose(catalogue: Catalogue, target: OplogTarget, source: str, backup_id: str | None, timeline: str) -> Backup:
     if backup_id is not None:
         backup = catalogue.entry(backup_id).backup
         if not _is_before(backup, target):
@@ -205,7 +211,7 @@ def _choose(catalogue: Catalogue, target: Target, source: str, backup_id: str | 
     usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
     fitting = [backup for backup in usable if _is_before(backup, target)]
     if not fitting:
-        oldest = min((backup.ends for backup in usable), key=Position.parse, default="")
+        oldest = min((backup.ends for backup in usable), key=OplogPosition.parse, default="")
         cause = f"the oldest backup ends at {oldest}, after the target" if usable else "there is no backup"
         raise _unreachable(target, source, cause)
     timelines = survey(catalogue, source)
@@ -222,43 +228,43 @@ def _choose(catalogue: Catalogue, target: Target, source: str, backup_id: str | 
         if not (own := [backup for backup in fitting if backup.incarnation == chosen.name]):
             cause = f"the server has started another history, timeline {chosen.name}, which has no backup by then"
             raise _unreachable(target, source, f"{cause}: {timelines}", "Take a full backup, or choose another target.")
-    return max(own, key=lambda backup: Position.parse(backup.ends))
+    return max(own, key=lambda backup: OplogPosition.parse(backup.ends))
 
 
 def _logs_of(catalogue: Catalogue, backup: Backup) -> list[LogRange]:
     return catalogue.logs(StoreName.MONGODB, backup.source, backup.incarnation)
 
 
-def _is_before(backup: Backup, target: Target) -> bool:
+def _is_before(backup: Backup, target: OplogTarget) -> bool:
     if target.position is not None:
-        return Position.parse(backup.ends) <= target.position
+        return OplogPosition.parse(backup.ends) <= target.position
     return target.time is None or ends_wall(backup) <= target.time
 
 
-def reach_of(backup: Backup, logs: Sequence[LogRange]) -> Position:
+def reach_of(backup: Backup, logs: Sequence[LogRange]) -> OplogPosition:
     """Return the exclusive end of the oplog that is archived without a gap from the end of a backup."""
-    reach = Position.parse(backup.ends).following
-    for span in sorted(logs, key=lambda span: Position.parse(span.begins)):
-        if Position.parse(span.begins) <= reach:
-            reach = max(reach, Position.parse(span.ends))
+    reach = OplogPosition.parse(backup.ends).following
+    for span in sorted(logs, key=lambda span: OplogPosition.parse(span.begins)):
+        if OplogPosition.parse(span.begins) <= reach:
+            reach = max(reach, OplogPosition.parse(span.ends))
     return reach
 
 
-def _reach(backup: Backup, logs: Sequence[LogRange], target: Target) -> tuple[list[LogRange], Position]:
+def _reach(backup: Backup, logs: Sequence[LogRange], target: OplogTarget) -> tuple[list[LogRange], OplogPosition]:
     """Return the contiguous ranges that follow a backup, and their end. Refuse a target beyond them."""
-    reach, ranges = Position.parse(backup.ends).following, []
-    for span in sorted(logs, key=lambda span: Position.parse(span.begins)):
-        begins, ends = Position.parse(span.begins), Position.parse(span.ends)
+    reach, ranges = OplogPosition.parse(backup.ends).following, []
+    for span in sorted(logs, key=lambda span: OplogPosition.parse(span.begins)):
+        begins, ends = OplogPosition.parse(span.begins), OplogPosition.parse(span.ends)
         if begins > reach:
-            if target == Target() or (target.position is not None and target.position >= begins):
+            if target == OplogTarget() or (target.position is not None and target.position >= begins):
                 cause = f"the archived oplog has a gap from {reach} to {begins}"
                 hint = f"Choose a target before {reach}, or one after the next backup."
                 raise _unreachable(target, backup.source, cause, hint)
             break
-        if ends > Position.parse(backup.ends).following:
+        if ends > OplogPosition.parse(backup.ends).following:
             ranges.append(span)
             reach = max(reach, ends)
-    if target.position is not None and target.position >= reach and target.position > Position.parse(backup.ends):
+    if target.position is not None and target.position >= reach and target.position > OplogPosition.parse(backup.ends):
         cause = f"the archived oplog ends before {reach}"
         raise _unreachable(target, backup.source, cause, "Use `latest` to restore to the end of the archive.")
     return ranges, reach
@@ -268,13 +274,13 @@ def _last(
     catalogue: Catalogue,
     backup: Backup,
     ranges: list[LogRange],
-    reach: Position,
-    target: Target,
+    reach: OplogPosition,
+    target: OplogTarget,
     progress: Progress,
-) -> tuple[Position, datetime]:
+) -> tuple[OplogPosition, datetime]:
     """Read the ranges, and return the last position to apply, and when the last entry was written."""
-    last, last_raw, ended_at = Position.parse(backup.ends), b"", ends_wall(backup)
-    for entries in read_log(catalogue, Plan(backup, tuple(ranges), target.position or reach, ended_at)):
+    last, last_raw, ended_at = OplogPosition.parse(backup.ends), b"", ends_wall(backup)
+    for entries in read_log(catalogue, MongoRestorePlan(backup, tuple(ranges), target.position or reach, ended_at)):
         progress(len(entries), "verify oplog")
         for position, raw in entries:
             if target.time is not None and (wall := wall_of_raw(raw)) is not None and wall > target.time:
@@ -285,16 +291,16 @@ def _last(
     return target.position or last, (last_raw and wall_of_raw(last_raw)) or ended_at
 
 
-def read_log(catalogue: Catalogue, plan: Plan) -> Iterator[list[RawEntry]]:
+def read_log(catalogue: Catalogue, plan: MongoRestorePlan) -> Iterator[list[RawEntry]]:
     """Yield the entries between a plan's backup and its target, in order. Overlapping ranges are merged."""
-    begins = Position.parse(plan.backup.ends)
+    begins = OplogPosition.parse(plan.backup.ends)
     for cluster in _clusters(plan.ranges):
         entries = merged([_checked(catalogue, span, plan) for span in cluster])
         yield [(position, raw) for position, raw in entries if begins < position <= plan.until]
 
 
-def _checked(catalogue: Catalogue, span: LogRange, plan: Plan) -> bytes:
-    begins, ends = Position.parse(span.begins), Position.parse(span.ends)
+def _checked(catalogue: Catalogue, span: LogRange, plan: MongoRestorePlan) -> bytes:
+    begins, ends = OplogPosition.parse(span.begins), OplogPosition.parse(span.ends)
     try:
         data = read_range(catalogue, span)
     except NotFound:
@@ -313,13 +319,13 @@ def _checked(catalogue: Catalogue, span: LogRange, plan: Plan) -> bytes:
 
 def _clusters(ranges: Sequence[LogRange]) -> Iterator[list[LogRange]]:
     cluster: list[LogRange] = []
-    ends = Position(0, 0)
+    ends = OplogPosition(0, 0)
     for span in ranges:
-        if cluster and Position.parse(span.begins) >= ends:
+        if cluster and OplogPosition.parse(span.begins) >= ends:
             yield cluster
             cluster = []
         cluster.append(span)
-        ends = max(ends, Position.parse(span.ends))
+        ends = max(ends, OplogPosition.parse(span.ends))
     if cluster:
         yield cluster
 
@@ -332,7 +338,7 @@ def _require_approval(server: MongoServer, is_approved: bool) -> None:
         raise HeldError("restore", server.name, cause, "Restore into an empty server, or approve replacing its data.")
 
 
-def load_backup(catalogue: Catalogue, backup: Backup, replay: Replay, progress: Progress) -> None:
+def load_backup(catalogue: Catalogue, backup: Backup, replay: OplogReplay, progress: Progress) -> None:
     """Load the dump, and replay the oplog entries that were written during the dump."""
     for shape in layout.shapes_from_json(catalogue.vault.fetch(backup.objects[0])):
         replay.begin(shape)
@@ -343,7 +349,7 @@ def load_backup(catalogue: Catalogue, backup: Backup, replay: Replay, progress: 
                 for batch in layout.cut(stream):
                     twice |= {(collection.namespace, identity) for identity in replay.load(collection.namespace, batch)}
                     progress(batch.size_bytes, collection.namespace)
-    begins = Position.parse(backup.begins)
+    begins = OplogPosition.parse(backup.begins)
     for part in read_window(catalogue.vault, backup):
         if twice:
             twice -= touched(raw for _, raw in part)
@@ -357,6 +363,6 @@ def load_backup(catalogue: Catalogue, backup: Backup, replay: Replay, progress: 
     replay.flush()
 
 
-def _unreachable(target: Target, source: str, cause: str, hint: str = "") -> NotFound:
+def _unreachable(target: OplogTarget, source: str, cause: str, hint: str = "") -> NotFound:
     hint = hint or "`tiering backups --store mongodb` lists the backups and gaps."
     return NotFound("restore", f"mongodb {source} to {target}", cause, hint)

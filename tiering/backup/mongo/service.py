@@ -35,7 +35,7 @@ class OplogArchiveService(Service):
         settings = load_settings()
         self.source, self._url = choose_source(settings, StoreName.MONGODB, source)
         self._catalogue = open_catalogue(settings)
-        self._archived: oplog.Archived | None = None
+        self._archived: oplog.OplogProgress | None = None
         self._gaps = 0
         self._is_check_due = full
         self._checking = threading.Lock()
@@ -51,7 +51,7 @@ class OplogArchiveService(Service):
                 return
         self._report(f"archiving the oplog of MongoDB {self.source}; press Ctrl-C to stop")
 
-        def on_archived(archived: oplog.Archived) -> None:
+        def on_archived(archived: oplog.OplogProgress) -> None:
             self._archived = archived
             if self._is_check_due:  # only now: a backup taken earlier would not reach the archive
                 self._is_check_due = False
@@ -78,7 +78,7 @@ class OplogArchiveService(Service):
             return server.is_standalone()
         return so_far
 
-    def _on_gap(self, gap: oplog.Gap) -> None:
+    def _on_gap(self, gap: oplog.OplogGap) -> None:
         self._gaps += 1
         self._report(f"ALARM {self.source}: a gap in the archive after {gap.after or 'its end'}: {gap.reason}")
         self._is_check_due = self._full

@@ -14,13 +14,13 @@ from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
 from tiering.backup.interface import refuse_side_copy
-from tiering.backup.mongo.take import Dumped, dump_collection, facts_of, refuse_restoring
+from tiering.backup.mongo.take import DumpedCollection, dump_collection, facts_of, refuse_restoring
 from tiering.backup.stores.mongo import layout
 from tiering.errors import AccessDenied, CommitConflict, LeaseHeld
 from tiering.lifecycle.stores.mark_holders import COLLECTION as MARKS
 from tiering.model.backup import Backup, BackupKind, StoreName
-from tiering.stores.mongo.server.connection import Incarnation, MongoServer, Shape
-from tiering.stores.mongo.server.entries import Position
+from tiering.stores.mongo.server.connection import CollectionShape, Incarnation, MongoServer
+from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.postgres.connection import Postgres
 
 TIMELINE = "standalone"
@@ -69,7 +69,7 @@ def backup(
         }
         head = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(shapes))
         objects = (head, *(part for dump in dumped for part in dump.objects))
-        begins, ends = (str(Position(int(at.timestamp()), at.microsecond // 1000)) for at in (began_at, ended_at))
+        begins, ends = (str(OplogPosition(int(at.timestamp()), at.microsecond // 1000)) for at in (began_at, ended_at))
         taken = Backup(
             backup_id, StoreName.MONGODB, source, BackupKind.FULL, None, TIMELINE, now, max(ended_at, now),
             begins, ends, objects, facts,
@@ -80,7 +80,7 @@ def backup(
 
 def _dump(
     catalogue: Catalogue, server: MongoServer, prefix: str, progress: Progress
-) -> tuple[list[Shape], list[Dumped]]:
+) -> tuple[list[CollectionShape], list[DumpedCollection]]:
     shapes = sorted(server.shapes(), key=_rank)
     collections = [shape for shape in shapes if shape.kind == "collection"]
     dumped = [dump_collection(catalogue, server, prefix, shape, progress, by_id=True) for shape in collections]
@@ -92,7 +92,7 @@ def _dump(
     return shapes, dumped
 
 
-def _rank(shape: Shape) -> tuple[bool, bool, bool]:
+def _rank(shape: CollectionShape) -> tuple[bool, bool, bool]:
     """Order the collections so that a document that moves during the dump is found twice rather than never.
 
     High-water marks and the gateway's records come first: they must not claim more than the later collections have.

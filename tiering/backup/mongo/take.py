@@ -26,11 +26,11 @@ from tiering.errors import CommitConflict, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.mongo.server import dump as mongo_dump
-from tiering.stores.mongo.server.connection import Incarnation, MongoServer, Shape
+from tiering.stores.mongo.server.connection import CollectionShape, Incarnation, MongoServer
 
 
 @dataclass(frozen=True, slots=True)
-class Dumped:
+class DumpedCollection:
     """One collection in a backup.
 
     Attributes:
@@ -113,12 +113,12 @@ def refuse_restoring(server: MongoServer) -> StoreUnavailable:
     return StoreUnavailable("back up", server.name, "a restore is writing to the server", hint)
 
 
-def collections_of(backup: Backup) -> list[Dumped]:
+def collections_of(backup: Backup) -> list[DumpedCollection]:
     """Parse the collections from a backup's facts."""
     by_name = {stored.name: stored for stored in backup.objects}
     collections = cast("list[dict[str, Any]]", backup.facts["collections"])
     return [
-        Dumped(
+        DumpedCollection(
             str(collection["namespace"]),
             int(collection["count"]),
             int(collection["hash_sum"], 16),
@@ -157,8 +157,14 @@ class _DocumentStream:
 
 
 def dump_collection(
-    catalogue: Catalogue, server: MongoServer, prefix: str, shape: Shape, progress: Progress, *, by_id: bool = False
-) -> Dumped:
+    catalogue: Catalogue,
+    server: MongoServer,
+    prefix: str,
+    shape: CollectionShape,
+    progress: Progress,
+    *,
+    by_id: bool = False,
+) -> DumpedCollection:
     """Store a collection's documents. `by_id` reads each `_id` once, even if it is deleted and inserted meanwhile."""
     name = shape.namespace
     by_id = by_id and not shape.options.keys() & {"capped", "clusteredIndex"}  # these have an order of their own
@@ -167,11 +173,11 @@ def dump_collection(
     try:
         parts = catalogue.vault.put_stream(f"{prefix}dump/{path}", stream)
     except mongo_dump.CollectionDropped:
-        return Dumped(name, 0, 0, 0, (), is_gone=True)
-    return Dumped(name, stream.count, stream.hash_sum, stream.size_bytes, parts)
+        return DumpedCollection(name, 0, 0, 0, (), is_gone=True)
+    return DumpedCollection(name, stream.count, stream.hash_sum, stream.size_bytes, parts)
 
 
-def _check_window(source: str, window: OplogWindow, dumped: list[Dumped]) -> None:
+def _check_window(source: str, window: OplogWindow, dumped: list[DumpedCollection]) -> None:
     """Refuse a dump that its oplog cannot make consistent."""
     if window.renamed:
         cause = f"a collection was renamed while it was dumped ({min(window.renamed)})"
@@ -181,7 +187,7 @@ def _check_window(source: str, window: OplogWindow, dumped: list[Dumped]) -> Non
             raise CommitConflict("back up", source, f"{dump.namespace} vanished while it was dumped", "Retry.")
 
 
-def facts_of(collection: Dumped) -> dict[str, object]:
+def facts_of(collection: DumpedCollection) -> dict[str, object]:
     """Describe a collection for the catalogue."""
     names = ["dump/" + part.name.partition("/dump/")[2] for part in collection.objects]
     return {

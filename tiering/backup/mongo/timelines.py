@@ -14,7 +14,7 @@ from tiering.backup.plan.timelines import Timeline, Timelines
 from tiering.backup.primary import find_primary
 from tiering.errors import CorruptCopy, KeyMissing
 from tiering.model.backup import Backup, LogRange, StoreName
-from tiering.stores.mongo.server.entries import Position, wall_of_raw
+from tiering.stores.mongo.server.entries import OplogPosition, wall_of_raw
 
 
 def survey(catalogue: Catalogue, source: str) -> Timelines:
@@ -33,7 +33,9 @@ def survey(catalogue: Catalogue, source: str) -> Timelines:
         try:
             moments += archived_until(catalogue, logs[name])
         except (KeyMissing, CorruptCopy):  # unreadable oplog must not block the other timelines
-            moments.append(datetime.fromtimestamp(max(Position.parse(span.ends) for span in logs[name]).seconds, UTC))
+            moments.append(
+                datetime.fromtimestamp(max(OplogPosition.parse(span.ends) for span in logs[name]).seconds, UTC)
+            )
         if not moments:
             continue
         fork, ancestors = forks.get(name, {}), [name]

@@ -14,7 +14,7 @@ from tiering.errors import StoreUnavailable, TieringError
 from tiering.model.backup import Backup, StoredObject
 from tiering.stores.activity import ignore_this_thread
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.mongo.server.entries import Position, is_command, joined, merged, parse, wall_of_raw
+from tiering.stores.mongo.server.entries import OplogPosition, is_command, joined, merged, parse, wall_of_raw
 
 PART_BYTES = 16 << 20
 _WAIT_SECONDS = 60.0
@@ -28,12 +28,12 @@ class OplogWindow:
         renamed, dropped: the databases in which a collection was renamed or dropped.
     """
 
-    def __init__(self, server: MongoServer, since: Position, vault: Vault, prefix: str) -> None:
+    def __init__(self, server: MongoServer, since: OplogPosition, vault: Vault, prefix: str) -> None:
         self._server, self._since, self._vault, self._prefix = server, since, vault, prefix
         self._cursor = OplogCursor(server, since)
         self._waiting: list[RawEntry] = []
         self._waiting_bytes = 0
-        self._goal: Position | None = None
+        self._goal: OplogPosition | None = None
         self._problem: TieringError | None = None
         self._is_given_up, self._is_ending = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._collect, name="oplog window", daemon=True)
@@ -52,7 +52,7 @@ class OplogWindow:
         self._thread.join()
         self._cursor.close()
 
-    def finish(self) -> Position:
+    def finish(self) -> OplogPosition:
         """Store all entries up to and including a position that covers every read so far, and return that position.
 
         Raises:

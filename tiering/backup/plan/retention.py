@@ -47,7 +47,7 @@ _NEEDS_LOG_TO_START = (StoreName.POSTGRESQL,)
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class RetentionVerdict:
     """Whether a backup is kept, and why."""
 
     entry: CatalogueEntry
@@ -75,12 +75,12 @@ class RetentionPlan:
     store: StoreName
     source: str
     now: datetime
-    backups: tuple[Verdict, ...]
+    backups: tuple[RetentionVerdict, ...]
     logs: tuple[LogVerdict, ...]
     refused: str = ""
 
     @property
-    def removed(self) -> tuple[Verdict, ...]:
+    def removed(self) -> tuple[RetentionVerdict, ...]:
         """The backups that expire."""
         return tuple(verdict for verdict in self.backups if not verdict.is_kept)
 
@@ -111,7 +111,7 @@ def plan_retention(
     own_entries = sorted(entries, key=lambda entry: entry.backup.backup_id)
     clusters = clusters_by_incarnation([entry.backup for entry in own_entries])
     foreign = {incarnation for incarnation, cluster in clusters.items() if primary not in ("", cluster)}
-    bases = _Bases(strategy, own_entries, logs, now, forks or {}, foreign)
+    bases = _WindowBases(strategy, own_entries, logs, now, forks or {}, foreign)
     reasons = _reasons(strategy, own_entries, bases, now)
     unreadable = [entry.backup for entry in own_entries if entry.is_key_missing]
     for backup in unreadable:
@@ -119,12 +119,12 @@ def plan_retention(
     doubt = doubt_clock(own_entries, logs, now, max(strategy.retention.values()), last_expiry)
     if refused := doubt or _refusal(own_entries, reasons):
         kept = tuple(
-            Verdict(entry, True, tuple(reasons[entry.backup.backup_id]) or (refused,)) for entry in own_entries
+            RetentionVerdict(entry, True, tuple(reasons[entry.backup.backup_id]) or (refused,)) for entry in own_entries
         )
         every = tuple(LogVerdict(log, True, refused) for log in logs)
         return RetentionPlan(strategy.store, source, now, kept, every, refused)
     backups = tuple(
-        Verdict(entry, bool(why), tuple(why) or (_removal(strategy, entry),))
+        RetentionVerdict(entry, bool(why), tuple(why) or (_removal(strategy, entry),))
         for entry in reversed(own_entries)
         for why in [reasons[entry.backup.backup_id]]
     )
@@ -140,7 +140,7 @@ def keep_all(
 ) -> RetentionPlan:
     """Plan for a store that the strategy does not mention. It gets no new backups, so the old ones are its last."""
     why = f"backup_strategy has no {store}, and so no retention for it"
-    kept = tuple(Verdict(entry, True, (why,)) for entry in entries)
+    kept = tuple(RetentionVerdict(entry, True, (why,)) for entry in entries)
     return RetentionPlan(store, source, now, kept, tuple(LogVerdict(log, True, why) for log in logs), why)
 
 
@@ -185,7 +185,7 @@ def _is_whole(entry: CatalogueEntry, by_id: Mapping[str, CatalogueEntry]) -> boo
 
 
 def _reasons(
-    strategy: StoreStrategy, entries: Sequence[CatalogueEntry], bases: _Bases, now: datetime
+    strategy: StoreStrategy, entries: Sequence[CatalogueEntry], bases: _WindowBases, now: datetime
 ) -> dict[str, list[str]]:
     """Return, for every backup, the reasons to keep it."""
     reasons: dict[str, list[str]] = {entry.backup.backup_id: [] for entry in entries}
@@ -224,7 +224,7 @@ def _last_proven(entries: Sequence[CatalogueEntry]) -> list[tuple[Backup, str]]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Log:
+class _ArchivedRange:
     """An archived range with its positions encoded as sortable strings."""
 
     log: LogRange
@@ -232,7 +232,7 @@ class _Log:
     ends: str
 
 
-class _Bases:
+class _WindowBases:
     """The base backups from which targets in the PITR window are restored, by incarnation and timeline."""
 
     def __init__(
@@ -248,9 +248,11 @@ class _Bases:
         self._forks = {key: encode_position(position) for key, position in forks.items()}
         self.has_window = strategy.log_window is not None
         self.opens = now - (strategy.log_window or timedelta())
-        self.logs: dict[str, list[_Log]] = defaultdict(list)
+        self.logs: dict[str, list[_ArchivedRange]] = defaultdict(list)
         for log in logs:
-            self.logs[log.incarnation].append(_Log(log, encode_position(log.begins), encode_position(log.ends)))
+            self.logs[log.incarnation].append(
+                _ArchivedRange(log, encode_position(log.begins), encode_position(log.ends))
+            )
         for spans in self.logs.values():
             spans.sort(key=lambda span: span.begins)
         self._activity = [(log.stored_at, log.incarnation, log.timeline) for log in logs]
@@ -306,7 +308,7 @@ class _Bases:
         last = max((event for event in activity if event[0] < self.opens), default=None)
         return sorted(shown | ({last[2]} if last and last[1] == history else set()))
 
-    def _whole_from(self, logs: Iterable[_Log], branch: int) -> str:
+    def _whole_from(self, logs: Iterable[_ArchivedRange], branch: int) -> str:
         """Return the position from which a timeline's archive has no gap up to the window.
 
         All earlier timelines are included: its ancestors are unknown without the history files, and keeping too much is
@@ -354,7 +356,7 @@ def replayed_from(backup: Backup) -> str:
     return backup.begins if backup.store in _NEEDS_LOG_TO_START else backup.ends
 
 
-def _plan_ranges(strategy: StoreStrategy, kept: Sequence[Backup], bases: _Bases) -> tuple[LogVerdict, ...]:
+def _plan_ranges(strategy: StoreStrategy, kept: Sequence[Backup], bases: _WindowBases) -> tuple[LogVerdict, ...]:
     """Decide on every archived range, and return the decisions oldest first."""
     own = [_own_log(backup) for backup in kept if strategy.store in _NEEDS_LOG_TO_START and backup.begins]
     verdicts = []
@@ -367,7 +369,9 @@ def _plan_ranges(strategy: StoreStrategy, kept: Sequence[Backup], bases: _Bases)
     return tuple(sorted(verdicts, key=lambda verdict: verdict.log.stored_at))
 
 
-def _why_kept(span: _Log, floor: str | None, own: Sequence[tuple[str, str, str, str]], opens: datetime | None) -> str:
+def _why_kept(
+    span: _ArchivedRange, floor: str | None, own: Sequence[tuple[str, str, str, str]], opens: datetime | None
+) -> str:
     if opens is not None and span.log.stored_at >= opens:
         return "inside the PITR window"
     if floor is not None and span.ends > floor:

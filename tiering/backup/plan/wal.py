@@ -45,7 +45,7 @@ class TargetKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class RecoveryTarget:
     """A recovery target.
 
     Attributes:
@@ -100,23 +100,23 @@ def merge_spans(ranges: Sequence[LogRange]) -> Spans:
     return {timeline: _joined(sorted(spans)) for timeline, spans in by_timeline.items()}
 
 
-def parse_target(text: str, *, inclusive: bool = True, timeline: int = 0) -> Target:
+def parse_target(text: str, *, inclusive: bool = True, timeline: int = 0) -> RecoveryTarget:
     """Parse `latest`, a timestamp with time zone, `0/3000028`, `xid:740` or `name:before_release`.
 
     Raises:
         BadArgument: the text is none of these.
     """
     if text == TargetKind.LATEST:
-        return Target(TargetKind.LATEST, timeline=timeline)
+        return RecoveryTarget(TargetKind.LATEST, timeline=timeline)
     if _LSN.fullmatch(text):
-        return Target(TargetKind.LSN, None, text.upper(), inclusive, timeline)
+        return RecoveryTarget(TargetKind.LSN, None, text.upper(), inclusive, timeline)
     kind, colon, value = text.partition(":")
     if colon and kind == TargetKind.XID and value.isdigit():
-        return Target(TargetKind.XID, None, value, inclusive, timeline)
+        return RecoveryTarget(TargetKind.XID, None, value, inclusive, timeline)
     if colon and kind == TargetKind.NAME and value:
-        return Target(TargetKind.NAME, None, value, inclusive, timeline)
+        return RecoveryTarget(TargetKind.NAME, None, value, inclusive, timeline)
     moment = parse_instant(text, f"Use latest, {EXAMPLE}, 0/3000028, xid:740 or name:before_release.")
-    return Target(TargetKind.TIME, moment, "", inclusive, timeline)
+    return RecoveryTarget(TargetKind.TIME, moment, "", inclusive, timeline)
 
 
 def parse_history(timeline: int, text: str) -> tuple[WalRange, ...]:
@@ -258,19 +258,19 @@ def ended_at(backup: Backup) -> datetime:
     return datetime.fromisoformat(str(server_ended_at)) if server_ended_at else backup.ended_at
 
 
-def bases_before(bases: Sequence[Backup], target: Target) -> list[Backup]:
+def bases_before(bases: Sequence[Backup], target: RecoveryTarget) -> list[Backup]:
     """Exclude the backups that ended after a time target, because they contain later commits."""
     return [base for base in bases if target.at is None or ended_at(base) <= target.at]
 
 
-def refuse_late(target: Target, ends: int, last_commit: datetime | None) -> NotFound:
+def refuse_late(target: RecoveryTarget, ends: int, last_commit: datetime | None) -> NotFound:
     """Build the error for a target after the end of the archive."""
     commit = f", and its last commit is at {last_commit:%Y-%m-%d %H:%M:%S.%f}Z" if last_commit else ""
     cause = f"the recoverable WAL ends at {lsn_text(ends)}{commit}"
     return NotFound("restore", str(target), cause, "Choose an earlier target, or `latest` for the end of the archive.")
 
 
-def refuse_holes(gaps: Sequence[WalRange], target: Target) -> None:
+def refuse_holes(gaps: Sequence[WalRange], target: RecoveryTarget) -> None:
     """Raise NotFound if the archive has a gap: `latest` would otherwise silently restore an earlier state."""
     if gaps:
         cause = f"the WAL archive has a gap from {lsn_text(gaps[0].begins)} to {lsn_text(gaps[0].ends)}"
@@ -278,7 +278,7 @@ def refuse_holes(gaps: Sequence[WalRange], target: Target) -> None:
         raise NotFound("restore", str(target), cause, hint)
 
 
-def refuse_early(bases: Sequence[Backup], target: Target) -> NotFound:
+def refuse_early(bases: Sequence[Backup], target: RecoveryTarget) -> NotFound:
     """Build the error for a target before the recovery window."""
     if not bases:
         return NotFound("restore", str(target), "there is no usable backup", "Take one: `tiering backup postgresql`.")

@@ -14,19 +14,27 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.interface import Details, Restored, RestoreRequest, StoreBackups, move_aside
+from tiering.backup.interface import Details, RestoredStore, RestoreRequest, StoreBackups, move_aside
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.timelines import EARLIEST, Timelines
-from tiering.backup.plan.wal import Target, TargetKind, choose_path, ended_at, parse_target, refuse_early, usable_bases
+from tiering.backup.plan.wal import (
+    RecoveryTarget,
+    TargetKind,
+    choose_path,
+    ended_at,
+    parse_target,
+    refuse_early,
+    usable_bases,
+)
 from tiering.backup.postgres.clusters import choose_cluster, has_several_clusters, scan_of, survey_clusters
-from tiering.backup.postgres.restore import Purpose, RestoredDirectory, check_reached, restore, verify_backup
+from tiering.backup.postgres.restore import RestoredDirectory, RestorePurpose, check_reached, restore, verify_backup
 from tiering.backup.postgres.take import backup as take_backup
 from tiering.backup.postgres.timelines import survey
 from tiering.backup.postgres.wal.archive import LogArchive, histories, inspect_archive, segment_bytes_of
-from tiering.backup.postgres.wal.scan import Scan
+from tiering.backup.postgres.wal.scan import WalScan
 from tiering.backup.postgres.wal.watch import check_wal_archive
 from tiering.backup.primary import confirm_primary, find_primary
-from tiering.backup.stores.postgres.inspect import UNCHECKED_MAX, Findings, inspect
+from tiering.backup.stores.postgres.inspect import UNCHECKED_MAX, InspectionFindings, inspect
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
 from tiering.backup.stores.postgres.wal import WalServer, WalStream
 from tiering.embedded.binaries import find_postgres_bin
@@ -77,7 +85,7 @@ class PostgresBackups(StoreBackups):
         """Restore the backup chain to a scratch server, replay WAL to the backup's end, and check every relation."""
         tools, scratch = _tools(), self._scratch()  # missing programs must not mark the backup FAILED
         timeline = int(str(backup.facts["timeline"]))
-        target = Target(TargetKind.LSN, None, backup.ends, inclusive=False, timeline=timeline)
+        target = RecoveryTarget(TargetKind.LSN, None, backup.ends, inclusive=False, timeline=timeline)
         with self.catalogue.checking(backup, BackupState.PROVEN, now) as details, scratch.directory() as private:
             began = time.monotonic()
             tools = tools.of_version(int(str(backup.facts["server_version"])), backup.backup_id)
@@ -102,7 +110,7 @@ class PostgresBackups(StoreBackups):
 
     @override
     def restore(self, request: RestoreRequest) -> str:
-        purpose = Purpose.SIDE_COPY if request.is_side_copy else Purpose.PRIMARY
+        purpose = RestorePurpose.SIDE_COPY if request.is_side_copy else RestorePurpose.PRIMARY
         restored = restore(
             self.catalogue, parse_target(request.to, timeline=self._number()), Path(request.into), self.source,
             _tools(), purpose=purpose, incarnation=self.cluster, backup_id=request.backup_id,
@@ -118,10 +126,15 @@ class PostgresBackups(StoreBackups):
             hint = "Stop the server first." if is_approved else "Replacing it requires approval."
             raise HeldError("recover", place, occupant, hint)
         restored = restore(
-            self.catalogue, Target(TargetKind.TIME, at, timeline=self._number()), Path(place), self.source, _tools(),
-            purpose=Purpose.PRIMARY, incarnation=self.choose_cluster(at),
+            self.catalogue,
+            RecoveryTarget(TargetKind.TIME, at, timeline=self._number()),
+            Path(place),
+            self.source,
+            _tools(),
+            purpose=RestorePurpose.PRIMARY,
+            incarnation=self.choose_cluster(at),
             vacate=(lambda: remarks.append(move_aside(Path(place)))) if occupant else None,
-        )  # fmt: skip
+        )
         mark_as_replacement(restored.directory)
         return self._summary(restored) + "".join(remarks)
 
@@ -137,29 +150,29 @@ class PostgresBackups(StoreBackups):
 
     @override
     @contextmanager
-    def restore_to_scratch(self, at: datetime) -> Iterator[Restored]:
+    def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         scratch = self._scratch()
         with scratch.directory() as private:
-            target, cluster = Target(TargetKind.TIME, at), self._followed_cluster()
+            target, cluster = RecoveryTarget(TargetKind.TIME, at), self._followed_cluster()
             done = restore(self.catalogue, target, private / "data", self.source, _tools(), incarnation=cluster)
             base = done.moment.links[-1]
             with scratch.start(done.directory, *_login_of(base)) as server:
                 check_reached(done, server)
                 facts = {"stop": lsn_text(done.moment.stop), "timeline": done.moment.timeline, "backup": base.facts}
-                yield Restored(self.store, self.source, at, server.url(), None, base.backup_id, facts)
+                yield RestoredStore(self.store, self.source, at, server.url(), None, base.backup_id, facts)
 
     @override
-    def check(self, restored: Restored) -> Sequence[Defect]:
+    def check(self, restored: RestoredStore) -> Sequence[Defect]:
         findings = _inspect(restored.url)
         return [Defect("failed_verification", self.subject, problem) for problem in findings.problems]
 
     @override
-    def heartbeats(self, restored: Restored, site: Mapping[str, str]) -> list[Beat] | None:
+    def heartbeats(self, restored: RestoredStore, site: Mapping[str, str]) -> list[Beat] | None:
         with _connect(restored, site[self._site_key]) as database:
             return PostgresBeats(self.subject, database).read(BEATS_MAX)
 
     @override
-    def shapes(self, restored: Restored, site: Mapping[str, str]) -> Mapping[str, Mapping[str, str]]:
+    def shapes(self, restored: RestoredStore, site: Mapping[str, str]) -> Mapping[str, Mapping[str, str]]:
         keys = ("hot_pg", "warm_pg") if self.source == "main" else (self._site_key,)
         shapes = {}
         for name in sorted({site[key] for key in keys if site.get(key)}):
@@ -177,7 +190,7 @@ class PostgresBackups(StoreBackups):
             with scan.along(int(last.name) if last else 0) as branch:
                 path, entries = branch.archive.path, self.catalogue.entries(self.store, self.source)
                 if not (bases := usable_bases(entries, path, scan.incarnation)):
-                    raise refuse_early(bases, Target(TargetKind.LATEST))
+                    raise refuse_early(bases, RecoveryTarget(TargetKind.LATEST))
                 commit = branch.last_commit(lsn_number(bases[0].begins))
         ends = max(ended_at(bases[0]), commit.ended_at if commit else EARLIEST)
         begins = min(map(ended_at, bases))
@@ -249,7 +262,7 @@ class PostgresBackups(StoreBackups):
         return int(self.timeline or 0)
 
     @contextmanager
-    def _scan(self, cluster: str) -> Iterator[Scan]:
+    def _scan(self, cluster: str) -> Iterator[WalScan]:
         with self._scratch().directory() as near, scan_of(self.catalogue, self.source, _tools(), near, cluster) as scan:
             yield scan
 
@@ -277,7 +290,7 @@ def _login_of(backup: Backup) -> tuple[str, Sequence[str]]:
     return str(backup.facts["superuser"]), cast(Sequence[str], backup.facts.get("databases", ()))
 
 
-def _inspect(url: SecretStr) -> Findings:
+def _inspect(url: SecretStr) -> InspectionFindings:
     findings = inspect(url)
     if skipped := findings.unchecked:
         listed = "; ".join(skipped[:UNCHECKED_MAX])
@@ -285,5 +298,5 @@ def _inspect(url: SecretStr) -> Findings:
     return findings
 
 
-def _connect(restored: Restored, database: str) -> closing[Postgres]:
+def _connect(restored: RestoredStore, database: str) -> closing[Postgres]:
     return closing(Postgres(with_database(restored.url, database), "restored PostgreSQL"))

@@ -12,7 +12,7 @@ from tiering.backup.plan import wal
 from tiering.backup.plan.clusters import ArchivedCluster, ArchivedClusters
 from tiering.backup.postgres.timelines import survey
 from tiering.backup.postgres.wal.archive import STORE, LogArchive, newest_of, readable_backups, segment_bytes_of
-from tiering.backup.postgres.wal.scan import Scan
+from tiering.backup.postgres.wal.scan import WalScan
 from tiering.backup.primary import find_primary
 from tiering.backup.stores.postgres.programs import PgTools
 from tiering.errors import SettingsError
@@ -71,7 +71,7 @@ def survey_clusters(catalogue: Catalogue, source: str, tools: PgTools, near: Pat
 @contextmanager
 def scan_of(
     catalogue: Catalogue, source: str, tools: PgTools, near: Path | None, incarnation: str | None = None
-) -> Iterator[Scan]:
+) -> Iterator[WalScan]:
     """Open a cluster's archived WAL for searching, by default the primary's. The fetched segments are deleted on exit.
 
     Raises:
@@ -81,7 +81,7 @@ def scan_of(
     tools = tools.of_version(int(str(newest.facts["server_version"])), f"postgresql/{source}")
     archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes_of(newest))
     with temporary_directory(".tiering-log-", near) as private:
-        yield Scan(archive, tools, Path(private), newest.incarnation)
+        yield WalScan(archive, tools, Path(private), newest.incarnation)
 
 
 def _list_clusters(catalogue: Catalogue, source: str) -> list[str]:

@@ -20,10 +20,10 @@ from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.plan import wal
-from tiering.backup.plan.wal import Target, TargetKind
+from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.postgres.clusters import choose_cluster, scan_of
 from tiering.backup.postgres.timelines import reserve, survey
-from tiering.backup.postgres.wal.scan import Commit, Scan
+from tiering.backup.postgres.wal.scan import CommitRecord, WalScan
 from tiering.backup.stores.postgres.base_tar import unpack
 from tiering.backup.stores.postgres.inspect import reached
 from tiering.backup.stores.postgres.manifest import verify_directory
@@ -36,7 +36,7 @@ from tiering.stores.servers.scratch import ScratchServer
 from tiering.stores.temporary import temporary_directory
 
 
-class Purpose(Enum):
+class RestorePurpose(Enum):
     """What a restored server is for. Only a scratch server, which is never archived, reserves no timeline."""
 
     PRIMARY = auto()
@@ -60,8 +60,8 @@ class ResolvedTarget:
     timeline: int
     stop: int
     beyond: int
-    last_included: Commit | None
-    first_excluded: Commit | None
+    last_included: CommitRecord | None
+    first_excluded: CommitRecord | None
 
     def __str__(self) -> str:
         words = [f"to {lsn_text(self.stop)} on timeline {self.timeline}, from {self.links[-1].backup_id}"]
@@ -85,12 +85,12 @@ class RestoredDirectory:
 
 def restore(
     catalogue: Catalogue,
-    target: Target,
+    target: RecoveryTarget,
     into: Path,
     source: str,
     tools: PgTools,
     *,
-    purpose: Purpose = Purpose.SCRATCH,
+    purpose: RestorePurpose = RestorePurpose.SCRATCH,
     incarnation: str | None = None,
     backup_id: str | None = None,
     vacate: Callable[[], object] | None = None,
@@ -126,7 +126,7 @@ def restore(
         try:
             moment = resolve(catalogue, scan, target, source, backup_id)
         except NotFound as exc:
-            if len(whole.archive.spans) < 2 or purpose is Purpose.SCRATCH:
+            if len(whole.archive.spans) < 2 or purpose is RestorePurpose.SCRATCH:
                 raise
             raise NotFound(exc.operation, exc.subject, f"{exc.cause}; {survey(whole)}", exc.hint) from exc
         _check_disk_space(moment, into, scan)
@@ -138,16 +138,18 @@ def restore(
         ends = moment.beyond or scan.archive.covered_until(moment.stop)
         scan.deliver(into / "pg_wal", lsn_number(moment.links[-1].begins), ends, moment.timeline)
         tablespaces = redirect_tablespaces(into / "pg_wal", scan.archive.segment_bytes)
-        scan.archive.put_histories(into / "pg_wal", 0 if purpose is Purpose.SCRATCH else reserve(scan.archive))
+        scan.archive.put_histories(into / "pg_wal", 0 if purpose is RestorePurpose.SCRATCH else reserve(scan.archive))
         _mark_archived(into / "pg_wal")
-        configure_recovery(into, lsn_text(moment.stop), moment.timeline, is_side_copy=purpose is not Purpose.PRIMARY)
+        configure_recovery(
+            into, lsn_text(moment.stop), moment.timeline, is_side_copy=purpose is not RestorePurpose.PRIMARY
+        )
         configure_libraries(into, str(moment.links[-1].facts.get("preload", "")), scan.tools)
         if tablespaces:
             allow_in_place_tablespaces(into)
     return RestoredDirectory(into, moment, tuple(tablespaces))
 
 
-def _choose_timeline(scan: Scan, target: Target, backup_id: str | None) -> int:
+def _choose_timeline(scan: WalScan, target: RecoveryTarget, backup_id: str | None) -> int:
     """Return the timeline to follow to a target; raise NotFound if that needs the operator's choice."""
     if len(scan.archive.spans) < 2 or (target.timeline and target.at is None):
         return target.timeline or max(scan.archive.spans, default=0)
@@ -167,7 +169,7 @@ def _choose_timeline(scan: Scan, target: Target, backup_id: str | None) -> int:
 
 
 def resolve(
-    catalogue: Catalogue, scan: Scan, target: Target, source: str, backup_id: str | None = None
+    catalogue: Catalogue, scan: WalScan, target: RecoveryTarget, source: str, backup_id: str | None = None
 ) -> ResolvedTarget:
     """Resolve a target to a backup chain and a WAL record; raise NotFound if it cannot be reached."""
     entries = catalogue.entries(StoreName.POSTGRESQL, source)
@@ -259,7 +261,7 @@ def _raising_store_full(into: Path) -> Iterator[None]:
         raise StoreFull("restore", str(into), "its file system is full", hint) from exc
 
 
-def _check_disk_space(moment: ResolvedTarget, into: Path, scan: Scan) -> None:
+def _check_disk_space(moment: ResolvedTarget, into: Path, scan: WalScan) -> None:
     """Require free space for the backup chain, the files that combining rewrites, and twice the WAL."""
     log_bytes = moment.stop - lsn_number(moment.links[-1].begins) + 2 * scan.archive.segment_bytes
     links = [link.size_bytes for link in moment.links]

@@ -9,8 +9,8 @@ from typing_extensions import override
 
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.postgres.take import backup
-from tiering.backup.postgres.wal.stream import Receiver
-from tiering.backup.postgres.wal.watch import Watch
+from tiering.backup.postgres.wal.stream import WalReceiver
+from tiering.backup.postgres.wal.watch import ArchiveWatch
 from tiering.backup.sources import choose_source
 from tiering.errors import TieringError
 from tiering.model.backup import BackupKind, StoreName
@@ -43,9 +43,9 @@ class WalArchiveService(Service):
         self.source, self._url = choose_source(settings, StoreName.POSTGRESQL, source)
         self._patroni = patroni_of(settings, self.source)
         self._catalogue = open_catalogue(settings)
-        self._receiver = Receiver(self._catalogue, self._url, self.source, slot, name, report=report)
+        self._receiver = WalReceiver(self._catalogue, self._url, self.source, slot, name, report=report)
         take_full = self._take_full if full else None
-        self._watch = Watch(self._catalogue, self._url, self.source, report=report, take_full=take_full)
+        self._watch = ArchiveWatch(self._catalogue, self._url, self.source, report=report, take_full=take_full)
 
     @override
     def run(self, stop: threading.Event) -> None:

@@ -23,7 +23,7 @@ from tiering.backup.postgres.wal.stream import fill
 from tiering.backup.stores.postgres.base_backup import base_backup
 from tiering.backup.stores.postgres.base_tar import HashedTar
 from tiering.backup.stores.postgres.incremental import incomplete_files
-from tiering.backup.stores.postgres.manifest import Manifest, parse_manifest
+from tiering.backup.stores.postgres.manifest import BackupManifest, parse_manifest
 from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
 from tiering.errors import NotFound, VerificationError
 from tiering.model.backup import HAS_ALL_BLOCKS, Backup, BackupKind, StoreName, lsn_text
@@ -116,7 +116,7 @@ def _take(
     return taken
 
 
-def _wal_range(manifest: Manifest, here: ServerPosition, backup_id: str) -> WalRange:
+def _wal_range(manifest: BackupManifest, here: ServerPosition, backup_id: str) -> WalRange:
     """Return the WAL range that makes the backup consistent.
 
     Raises:

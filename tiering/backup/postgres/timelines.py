@@ -11,7 +11,7 @@ from itertools import count
 from tiering.backup.plan import wal
 from tiering.backup.plan.timelines import Timeline, Timelines
 from tiering.backup.postgres.wal.archive import STORE, LogArchive
-from tiering.backup.postgres.wal.scan import Scan
+from tiering.backup.postgres.wal.scan import WalScan
 from tiering.errors import AccessDenied, AlreadyExists, CorruptCopy, KeyMissing, NotFound, StoreFull
 from tiering.model.backup import Backup, lsn_number, lsn_text
 
@@ -22,7 +22,7 @@ _PROMOTION = "no recovery target specified"
 """The reason that PostgreSQL writes into the history file when a standby is promoted."""
 
 
-def survey(scan: Scan) -> Timelines:
+def survey(scan: WalScan) -> Timelines:
     """Find the times that each timeline covers, from its backups and its first and last archived commit."""
     archive = scan.archive
     entries = archive.catalogue.readable(STORE, archive.source)
@@ -58,7 +58,7 @@ def survey(scan: Scan) -> Timelines:
     return Timelines(f"{STORE}/{archive.source}", timelines)
 
 
-def _read_commits(scan: Scan, backups: Sequence[Backup]) -> tuple[list[datetime], int, datetime | None]:
+def _read_commits(scan: WalScan, backups: Sequence[Backup]) -> tuple[list[datetime], int, datetime | None]:
     """Return the times of a timeline's first and last commit, how far those and its backups reach, and its fork's time.
 
     Raises:

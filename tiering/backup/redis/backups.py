@@ -12,7 +12,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.interface import LATEST, Details, Restored, RestoreRequest, StoreBackups, read_back
+from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, StoreBackups, read_back
 from tiering.backup.redis.restore import Servers, check_map, load, restore
 from tiering.backup.redis.take import backup as take_backup
 from tiering.backup.redis.take import moment_of, parts_of, snapshot_at
@@ -83,15 +83,15 @@ class RedisBackups(StoreBackups):
 
     @override
     @contextmanager
-    def restore_to_scratch(self, at: datetime) -> Iterator[Restored]:
+    def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         backup = snapshot_at(self.catalogue, self.source, at)
         with load(self.catalogue, backup, self.scratch_servers, self.scratch_dir) as copy:
             is_cluster = bool(backup.facts["is_cluster"])
             facts = {"keys": copy.keys, "expired": copy.expired, "is_cluster": is_cluster, "ended_at": backup.ended_at}
-            yield Restored(self.store, self.source, moment_of(backup), copy.urls[0], None, backup.backup_id, facts)
+            yield RestoredStore(self.store, self.source, moment_of(backup), copy.urls[0], None, backup.backup_id, facts)
 
     @override
-    def check(self, restored: Restored) -> Sequence[Defect]:
+    def check(self, restored: RestoredStore) -> Sequence[Defect]:
         """Check that every slot is served. The keys were counted when they were loaded."""
         topology = read_topology(restored.url)
         if topology.is_cluster and topology.slots_served != SLOTS:
@@ -99,7 +99,7 @@ class RedisBackups(StoreBackups):
         return ()
 
     @override
-    def heartbeats(self, restored: Restored, site: Mapping[str, str]) -> list[Beat] | None:
+    def heartbeats(self, restored: RestoredStore, site: Mapping[str, str]) -> list[Beat] | None:
         with closing(RedisBeats(self.subject, restored.url)) as beats:
             return beats.read(BEATS_MAX)
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
-from tiering.backup.redis.take import Part, parts_of
+from tiering.backup.redis.take import MasterPart, parts_of
 from tiering.backup.stores.redis.keys import copy_keys, count_keys, loaded
 from tiering.errors import CorruptCopy, HeldError, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoredObject
@@ -30,7 +30,7 @@ starts a standalone server. See `embedded/scratch/redis.py`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
+class LoadedRedisBackup:
     """A backup that is running on scratch servers.
 
     Attributes:
@@ -45,7 +45,9 @@ class Loaded:
 
 
 @contextmanager
-def load(catalogue: Catalogue, backup: Backup, servers: Servers, scratch: Path | None = None) -> Iterator[Loaded]:
+def load(
+    catalogue: Catalogue, backup: Backup, servers: Servers, scratch: Path | None = None
+) -> Iterator[LoadedRedisBackup]:
     """Start scratch servers on a backup, and compare them with the key counts and slots that it recorded.
 
     Raises:
@@ -61,10 +63,10 @@ def load(catalogue: Catalogue, backup: Backup, servers: Servers, scratch: Path |
         slots = [part.slots for part in parts] if is_cluster else []
         urls = tuple(stack.enter_context(servers(files, slots, scratch)))
         expired = sum(_check_loaded(backup, part, url) for part, url in zip(parts, urls, strict=True))
-        yield Loaded(backup, urls, sum(part.keys for part in parts) - expired, expired)
+        yield LoadedRedisBackup(backup, urls, sum(part.keys for part in parts) - expired, expired)
 
 
-def check_map(backup: Backup, parts: Sequence[Part]) -> None:
+def check_map(backup: Backup, parts: Sequence[MasterPart]) -> None:
     """Raise VerificationError unless every slot of a cluster backup belongs to exactly one master."""
     if not backup.facts["is_cluster"]:
         return
@@ -106,7 +108,7 @@ def restore(
     return after
 
 
-def _fetch(catalogue: Catalogue, part: Part, path: Path) -> Path:
+def _fetch(catalogue: Catalogue, part: MasterPart, path: Path) -> Path:
     if not part.files:
         return _write(catalogue, part.objects, path)
     path.mkdir(mode=0o700)
@@ -130,7 +132,7 @@ def _write(catalogue: Catalogue, objects: Sequence[StoredObject], path: Path) ->
     return path
 
 
-def _check_loaded(backup: Backup, part: Part, url: SecretStr) -> int:
+def _check_loaded(backup: Backup, part: MasterPart, url: SecretStr) -> int:
     """Compare a server's keys with its snapshot's record, and return how many have expired."""
     state = loaded(url)
     subject = f"{backup.backup_id} master {part.node_id[:8]}"

@@ -20,11 +20,11 @@ from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.model.hash_slots import SLOTS, Slots
 from tiering.stores.redis.slots import read_topology
 from tiering.stores.redis.snapshot import snapshot
-from tiering.stores.redis.topology import Master, Topology, node_url
+from tiering.stores.redis.topology import ClusterMaster, ClusterTopology, node_url
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class MasterPart:
     """One master's part of a backup.
 
     Attributes:
@@ -82,7 +82,7 @@ def backup(
     return taken
 
 
-def check_stable(topology: Topology, source: str) -> None:
+def check_stable(topology: ClusterTopology, source: str) -> None:
     """Refuse to back up a cluster with unassigned or migrating slots.
 
     Raises:
@@ -98,12 +98,12 @@ def check_stable(topology: Topology, source: str) -> None:
         raise StoreUnavailable("back up", subject, cause, "`redis-cli --cluster check` shows the missing slots.")
 
 
-def parts_of(backup: Backup) -> list[Part]:
+def parts_of(backup: Backup) -> list[MasterPart]:
     """Parse the masters' parts from a backup's facts; raise PermanentError if it is not a Redis backup."""
     objects = {stored.name: stored for stored in backup.objects}
     try:
         return [
-            Part(
+            MasterPart(
                 str(part["node_id"]), tuple((int(begin), int(end)) for begin, end in part["slots"]), int(part["keys"]),
                 int(part["expiring"]), int(part["offset"]), tuple(objects[name] for name in part["objects"]),
                 tuple((str(file), tuple(objects[name] for name in names)) for file, names in part.get("files", [])),
@@ -128,15 +128,17 @@ def snapshot_at(catalogue: Catalogue, source: str, at: datetime) -> Backup:
     return max(before, key=moment_of)
 
 
-def _take(catalogue: Catalogue, url: SecretStr, master: Master, prefix: str, progress: Progress) -> Part:
+def _take(catalogue: Catalogue, url: SecretStr, master: ClusterMaster, prefix: str, progress: Progress) -> MasterPart:
     subject = f"{master.host}:{master.port}"
     with snapshot(node_url(url, master), subject) as (about, stream):
         objects = catalogue.vault.put_stream(f"{prefix}rdb.", stream)
     progress(sum(stored.size_bytes for stored in objects), subject)
-    return Part(master.node_id, master.slots, about.keys, about.expiring, about.offset, objects)
+    return MasterPart(master.node_id, master.slots, about.keys, about.expiring, about.offset, objects)
 
 
-def _take_aof(catalogue: Catalogue, url: SecretStr, master: Master, prefix: str, progress: Progress) -> Part:
+def _take_aof(
+    catalogue: Catalogue, url: SecretStr, master: ClusterMaster, prefix: str, progress: Progress
+) -> MasterPart:
     subject = f"{master.host}:{master.port}"
     with open_aof_files(node_url(url, master), subject) as aof:
         vault = catalogue.vault
@@ -147,10 +149,10 @@ def _take_aof(catalogue: Catalogue, url: SecretStr, master: Master, prefix: str,
             files.append((file.name, parts))
     objects = tuple(stored for _, those in files for stored in those)
     progress(sum(stored.size_bytes for stored in objects), subject)
-    return Part(master.node_id, master.slots, aof.keys, aof.expiring, aof.offset, objects, tuple(files))
+    return MasterPart(master.node_id, master.slots, aof.keys, aof.expiring, aof.offset, objects, tuple(files))
 
 
-def _facts(topology: Topology, parts: list[Part], moment: datetime) -> Mapping[str, object]:
+def _facts(topology: ClusterTopology, parts: list[MasterPart], moment: datetime) -> Mapping[str, object]:
     masters = [
         {
             "node_id": part.node_id,

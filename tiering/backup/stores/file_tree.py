@@ -28,7 +28,7 @@ _TICK_NS = 20_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class TreeNode:
     """A file, directory or symbolic link in a tree.
 
     Attributes:
@@ -49,7 +49,7 @@ class Node:
     is_torn: bool = False
 
 
-def walk(root: Path) -> Iterator[tuple[Path, Node] | None]:
+def walk(root: Path) -> Iterator[tuple[Path, TreeNode] | None]:
     """Yield a directory's entries recursively, parents first and sorted by name, and None for each special file.
 
     Entries that are deleted during the walk are skipped.
@@ -68,7 +68,7 @@ def walk(root: Path) -> Iterator[tuple[Path, Node] | None]:
     yield from _walk_children(root, "")
 
 
-def _walk_children(directory: Path, path: str) -> Iterator[tuple[Path, Node] | None]:
+def _walk_children(directory: Path, path: str) -> Iterator[tuple[Path, TreeNode] | None]:
     try:
         with os.scandir(directory) as listed:
             entries = sorted(listed, key=lambda entry: entry.name)
@@ -89,9 +89,9 @@ def _walk_children(directory: Path, path: str) -> Iterator[tuple[Path, Node] | N
                 yield (entry_path, _node(name, FILE, facts)) if stat.S_ISREG(facts.st_mode) else None
 
 
-def _node(path: str, kind: str, facts: os.stat_result, target: str = "") -> Node:
+def _node(path: str, kind: str, facts: os.stat_result, target: str = "") -> TreeNode:
     size = facts.st_size if kind == FILE else 0
-    return Node(
+    return TreeNode(
         path, kind, stat.S_IMODE(facts.st_mode), facts.st_mtime_ns, facts.st_uid, facts.st_gid, size, "", target
     )
 
@@ -105,7 +105,7 @@ class RetryingReader:
         is_gone: the file no longer exists.
     """
 
-    def __init__(self, place: Path, node: Node) -> None:
+    def __init__(self, place: Path, node: TreeNode) -> None:
         self._place = place
         self.begin, self.node = 0, node
         self.is_gone = False
@@ -180,8 +180,8 @@ class TreeWriter:
             self._root = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
         except OSError as exc:
             raise _mapped(exc, str(root)) from exc
-        self._directories: dict[str, Node] = {}
-        self._links: list[Node] = []
+        self._directories: dict[str, TreeNode] = {}
+        self._links: list[TreeNode] = []
         self._seen: set[str] = set()
 
     def __enter__(self) -> TreeWriter:
@@ -190,7 +190,7 @@ class TreeWriter:
     def __exit__(self, *_: object) -> None:
         os.close(self._root)
 
-    def add(self, node: Node, blocks: Iterable[bytes] = ()) -> None:
+    def add(self, node: TreeNode, blocks: Iterable[bytes] = ()) -> None:
         """Write one node. A file's bytes are checked against its hash.
 
         Raises:
@@ -231,7 +231,7 @@ class TreeWriter:
             raise _mapped(exc, "links and directories") from exc
         return left_out
 
-    def _write(self, node: Node, blocks: Iterable[bytes]) -> None:
+    def _write(self, node: TreeNode, blocks: Iterable[bytes]) -> None:
         digest, size = hashlib.sha256(), 0
         with self._parent(node.path) as (parent, name):
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -246,7 +246,7 @@ class TreeWriter:
                     raise errors.CorruptCopy("restore", node.path, "its contents differ from those that were backed up")
                 _apply_metadata(file.fileno(), node)
 
-    def _check_path(self, node: Node) -> None:
+    def _check_path(self, node: TreeNode) -> None:
         parts = node.path.split("/") if node.path else []
         parent = node.path.rpartition("/")[0]
         is_odd = any(part in ("", ".", "..") for part in parts) or "\0" in node.path or node.path in self._seen
@@ -273,7 +273,7 @@ class TreeWriter:
             os.close(descriptor)
 
 
-def _apply_metadata(descriptor: int, node: Node) -> None:
+def _apply_metadata(descriptor: int, node: TreeNode) -> None:
     """Set the owner, the mode and the times, in this order: chown clears the setuid and setgid bits."""
     mode = node.mode
     if os.geteuid() == 0:
@@ -284,7 +284,7 @@ def _apply_metadata(descriptor: int, node: Node) -> None:
     os.utime(descriptor, ns=(node.mtime_ns, node.mtime_ns))
 
 
-def _points_outside(node: Node) -> bool:
+def _points_outside(node: TreeNode) -> bool:
     """Return whether a link may point outside the tree. A `..` after a name may, since that name can be a link."""
     parts = PurePosixPath(node.target).parts
     up = len(parts) - len([part for part in parts if part != ".."])

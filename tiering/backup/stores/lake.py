@@ -29,7 +29,7 @@ _LEDGER = """
 
 
 @dataclass(frozen=True, slots=True)
-class Reference:
+class ObjectReference:
     """A reference to a lake object.
 
     Attributes:
@@ -53,40 +53,40 @@ def pointers(database: Postgres) -> dict[str, str]:
         return {str(name): str(location) for name, location in fetch(connection, _POINTERS)}
 
 
-def ledger_references(database: Postgres) -> list[Reference]:
+def ledger_references(database: Postgres) -> list[ObjectReference]:
     """List the lake objects that the ledger references."""
     with database.transaction("read", "ledger", read_only=True) as connection:
         rows = fetch(connection, _LEDGER)
     lake = [row for row in rows if str(row[0]).startswith("s3://")]
-    return [Reference(str(name), int(size), sha256 or "", needed) for name, size, sha256, needed in lake]
+    return [ObjectReference(str(name), int(size), sha256 or "", needed) for name, size, sha256, needed in lake]
 
 
-def table_references(metadata_location: str, read: Read) -> list[Reference]:
+def table_references(metadata_location: str, read: Read) -> list[ObjectReference]:
     """List every object that a reader of a table may open, its metadata first.
 
     Raises:
         NotFound, CorruptCopy: a metadata file is missing or damaged.
     """
     files: Any = _Files(read)
-    references = {metadata_location: Reference(metadata_location)}
+    references = {metadata_location: ObjectReference(metadata_location)}
     try:
         metadata = FromInputFile.table_metadata(files.new_input(metadata_location))
         for entry in metadata.metadata_log:
-            references[entry.metadata_file] = Reference(entry.metadata_file, is_needed=False)
+            references[entry.metadata_file] = ObjectReference(entry.metadata_file, is_needed=False)
         manifests, current = dict[str, ManifestFile](), set[str]()  # snapshots share most of them: each is read once
         for snapshot in metadata.snapshots:
-            references[snapshot.manifest_list] = Reference(snapshot.manifest_list)
+            references[snapshot.manifest_list] = ObjectReference(snapshot.manifest_list)
             own = {manifest.manifest_path: manifest for manifest in snapshot.manifests(files)}
             manifests |= own
             if snapshot.snapshot_id == metadata.current_snapshot_id:
                 current = set(own)
         for path, manifest in manifests.items():
-            references[path] = Reference(path, manifest.manifest_length)
+            references[path] = ObjectReference(path, manifest.manifest_length)
             for manifest_entry in manifest.fetch_manifest_entry(files, discard_deleted=True):
                 file = manifest_entry.data_file
                 known = references.get(file.file_path)
                 needed = path in current or (known is not None and known.is_needed)
-                references[file.file_path] = Reference(file.file_path, file.file_size_in_bytes, is_needed=needed)
+                references[file.file_path] = ObjectReference(file.file_path, file.file_size_in_bytes, is_needed=needed)
     except TieringError:
         raise
     except (ValueError, KeyError, TypeError, EOFError, AssertionError) as exc:

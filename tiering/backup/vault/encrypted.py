@@ -64,7 +64,7 @@ BLOCK_BYTES = 256 << 10
 _HINT = "Nothing was restored from it. Choose another backup: `tiering backups`."
 
 
-class Readable(Protocol):
+class ReadableStream(Protocol):
     """A file, or any other stream that supports `readinto`."""
 
     def readinto(self, buffer: memoryview, /) -> int | None:
@@ -106,7 +106,7 @@ class Vault:
         return self._store(encryptor, (encryptor.frame(n, block, n == last) for n, block in enumerate(blocks)))
 
     def put_stream(
-        self, prefix: str, stream: Readable, keep: Callable[[memoryview], memoryview] = lambda block: block
+        self, prefix: str, stream: ReadableStream, keep: Callable[[memoryview], memoryview] = lambda block: block
     ) -> tuple[StoredObject, ...]:
         """Store a stream of any length as the parts `<prefix>00000`, `<prefix>00001` and so on, in parallel.
 
@@ -173,7 +173,7 @@ class Vault:
 
         Reading raises as `fetch`. Close the stream to stop its threads.
         """
-        return cast(BinaryIO, io.BufferedReader(_Parts(self, objects), buffer_size=1 << 20))
+        return cast(BinaryIO, io.BufferedReader(_PartStream(self, objects), buffer_size=1 << 20))
 
     def names(self, prefix: str, *, after: str = "") -> Iterator[ObjectStat]:
         """List the objects under a prefix whose names sort after `after`, in order."""
@@ -270,7 +270,7 @@ class _Encryptor:
         return head + self._cipher.encrypt(_nonce(number), body, self.header + head + self.name.encode())
 
 
-class _Parts(io.RawIOBase):
+class _PartStream(io.RawIOBase):
     """The parts of a backup as one readable stream, with read-ahead."""
 
     def __init__(self, vault: Vault, objects: Sequence[StoredObject]) -> None:
@@ -306,7 +306,7 @@ class _Parts(io.RawIOBase):
 
 
 def _blocks(
-    stream: Readable, keep: Callable[[memoryview], memoryview], free: SimpleQueue[memoryview]
+    stream: ReadableStream, keep: Callable[[memoryview], memoryview], free: SimpleQueue[memoryview]
 ) -> Iterator[tuple[memoryview, bool]]:
     """Read a stream into buffers as they become free, and yield each block with whether it ends a part."""
     reader, size = ThreadPoolExecutor(1, "vault-read"), 0
@@ -324,7 +324,7 @@ def _blocks(
         reader.shutdown(wait=False)
 
 
-def _fill(stream: Readable, buffer: memoryview) -> memoryview:
+def _fill(stream: ReadableStream, buffer: memoryview) -> memoryview:
     """Read until the buffer is full or the stream ends, because a single read may be short."""
     count = 0
     while count < len(buffer) and (more := stream.readinto(buffer[count:])):

@@ -19,9 +19,9 @@ from tiering.context import opened
 from tiering.model.text import format_bytes
 
 if TYPE_CHECKING:
-    from tiering.ingest.platform.reading import Count
-    from tiering.ingest.platform.stores.mongo import Platform
-    from tiering.ingest.platform.sync import Compared
+    from tiering.ingest.platform.reading import ConversionCounts
+    from tiering.ingest.platform.stores.mongo import PlatformServer
+    from tiering.ingest.platform.sync import ComparisonResult
     from tiering.lifecycle.plan.past_retention import PastRetention
     from tiering.stores.opening import Stores
 
@@ -242,7 +242,7 @@ def back(platform: Source = None, as_json: Json = False) -> None:
     out.emit(document, as_json, rows, out.record("", {"cutover": done.at}))
 
 
-def _connect(platform: str | None) -> closing[Platform]:
+def _connect(platform: str | None) -> closing[PlatformServer]:
     from tiering.ingest.platform.stores.mongo import platform_at, platform_of
     from tiering.settings import load_settings
 
@@ -281,7 +281,7 @@ def _run(platform: str | None, as_json: bool, *, is_copy: bool, is_replaced: boo
     return not findings and not any(one.missing or one.different for one in found)
 
 
-def past_retention_after_copy(stores: Stores, found: list[Compared]) -> list[PastRetention]:
+def past_retention_after_copy(stores: Stores, found: list[ComparisonResult]) -> list[PastRetention]:
     """List the rows past their retention in the datasets that were copied into."""
     from tiering.lifecycle.past_retention import find_past_retention
 
@@ -289,13 +289,13 @@ def past_retention_after_copy(stores: Stores, found: list[Compared]) -> list[Pas
     return find_past_retention(stores, (d for d in stores.policies.datasets if d.name in names), instant(None))
 
 
-def datasets_table(found: list[Compared]) -> out.Table:
+def datasets_table(found: list[ComparisonResult]) -> out.Table:
     """Tabulate the expected, written, missing and different rows of each dataset."""
     rows = [(one.dataset, one.expected, one.written, one.missing, one.different) for one in found]
     return out.Table("datasets", ["dataset", "expected", "written now", "missing", "different"], rows)
 
 
-def flaws_table(counts: list[Count]) -> out.Table:
+def flaws_table(counts: list[ConversionCounts]) -> out.Table:
     """Tabulate the invalid documents and how they were handled."""
     rows = [(count.collection, text, number, "repaired") for count in counts for text, number in count.mended.items()]
     rows += [(count.collection, "duplicate", count.twice, "kept once") for count in counts if count.twice]

@@ -18,7 +18,7 @@ from tiering.model import Form, Policies
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.ingest.files.api import Loaded, Prepared
+    from tiering.ingest.files.api import Loaded, ValidatedTable
     from tiering.lifecycle.plan.past_retention import PastRetention
     from tiering.stores.opening import Stores
 
@@ -141,7 +141,7 @@ def load(
 
 
 def _load_files(
-    stores: Stores, dataset: str, paths: Sequence[Path], ready: Sequence[Sequence[Prepared]], on_conflict: str
+    stores: Stores, dataset: str, paths: Sequence[Path], ready: Sequence[Sequence[ValidatedTable]], on_conflict: str
 ) -> tuple[Loaded, list[dict[str, Any]]]:
     """Load validated files one by one. Return the total counts, and those of each file."""
     from tiering.ingest.files import api
@@ -224,7 +224,7 @@ def _abbreviate(names: Sequence[str]) -> str:
     return ", ".join(names[:FILES_SHOWN]) + more
 
 
-def _print_remarks(tables: Sequence[Prepared]) -> None:
+def _print_remarks(tables: Sequence[ValidatedTable]) -> None:
     """Print what may surprise the user, each remark once for all files that it applies to."""
     files_of: dict[str, list[str]] = {}
     for table in tables:
@@ -236,7 +236,7 @@ def _print_remarks(tables: Sequence[Prepared]) -> None:
         out.note(f"and {plural(len(files_of) - FILES_SHOWN, 'more remark')}; --dry-run --json shows all.")
 
 
-def _remarks(table: Prepared) -> list[str]:
+def _remarks(table: ValidatedTable) -> list[str]:
     found, remarks = table.reader, []
     if found.layout.is_inferred:
         remarks.append(f"no header; the columns were read as {','.join(name or '-' for name in found.layout.header)}")
@@ -250,7 +250,7 @@ def _remarks(table: Prepared) -> list[str]:
     return [*remarks, *table.summary.remarks, *map(_warning, _violations([table]))]
 
 
-def _violations(tables: Sequence[Prepared]) -> list[dict[str, Any]]:
+def _violations(tables: Sequence[ValidatedTable]) -> list[dict[str, Any]]:
     """List the checkpoint rules that the rows violate."""
     return [
         {"file": table.reader.sheet.name, "rule": rule, "rows": count, "lines": lines}
@@ -269,7 +269,7 @@ def _warning(rule: dict[str, Any]) -> str:
 
 def _show(
     dataset: str,
-    tables: Sequence[Prepared],
+    tables: Sequence[ValidatedTable],
     counts: Loaded,
     notes: Sequence[str],
     past_retention: Sequence[PastRetention],
@@ -335,7 +335,7 @@ def seed(
 
     now = instant(at)
     with opened() as stores, out.progress("seeding") as advance:
-        scale = api.Scale(symbols, days, rows, number)
+        scale = api.SeedScale(symbols, days, rows, number)
         if data_class:
             select_datasets(stores.policies, data_class=data_class)
         seeded = api.seed(stores, now, scale, lambda dataset, count: advance(count, dataset), data_class)

@@ -14,7 +14,7 @@ from tiering.context import opened, select_datasets
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.compact import Joined
+    from tiering.lifecycle.compact import CompactionResult
     from tiering.stores.ledger.objects import ObjectRecord
 
 lake_app = typer.Typer(
@@ -83,7 +83,7 @@ def compact(
     from tiering.lifecycle import compact as ops
     from tiering.lifecycle import marks
 
-    joined: list[Joined] = []
+    joined: list[CompactionResult] = []
     problems: list[errors.TieringError] = []
     with opened() as stores:
         if dry_run:

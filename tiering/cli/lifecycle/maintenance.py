@@ -16,7 +16,7 @@ from tiering.model import Form, TimeFormat
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.sweep import Swept
+    from tiering.lifecycle.sweep import SweepResult
 
 policies_app = typer.Typer(help="Validate the policy file.", no_args_is_help=True)
 DEFAULT_POLICIES = Path("deployments/policies.yaml")
@@ -146,7 +146,7 @@ def sweep(
     out.emit({"now": now, "dry_run": dry_run, "swept": swept}, as_json, _deleted(swept, dry_run), *tables)
 
 
-def _deleted(swept: Sequence[Swept], dry_run: bool) -> out.Table:
+def _deleted(swept: Sequence[SweepResult], dry_run: bool) -> out.Table:
     rows = [(s.store, s.location, format_bytes(s.size_bytes), s.reason) for s in swept if not s.is_kept]
     title = f"{'would delete' if dry_run else 'deleted'}{f' ({len(rows):,})' if rows else ''}"
     return out.Table(title, ["store", "location", "size", "reason"], rows)
@@ -169,7 +169,7 @@ def policies_lint(
         tiering policies lint
         tiering policies lint deployments/policies.yaml
     """
-    from tiering.policy.lint import Severity
+    from tiering.policy.lint import LintSeverity
     from tiering.settings import configured_policies, find_policies
 
     if file == DEFAULT_POLICIES:
@@ -181,7 +181,7 @@ def policies_lint(
 
         more.append(lint_suites)
     findings = lint_policies(file, *more)
-    problems = sum(finding.severity is Severity.PROBLEM for finding in findings)
+    problems = sum(finding.severity is LintSeverity.PROBLEM for finding in findings)
     rows = [
         {
             "dataset": d.name,

@@ -18,7 +18,7 @@ from tiering.model.text import format_bytes
 from tiering.policy.spans import add, parse_span
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.rehydrate import Rehydrated
+    from tiering.lifecycle.rehydrate import RehydrationResult
     from tiering.model import Dataset, Receipt
     from tiering.stores.opening import Stores
 
@@ -255,7 +255,7 @@ def rehydrate(
     from tiering.lifecycle import rehydrate as ops
 
     now, first, last, span = instant(at), instant(begin, "--from"), instant(end, "--to"), parse_span(keep_for)
-    copies: list[Rehydrated] = []
+    copies: list[RehydrationResult] = []
     problems: list[errors.TieringError] = []
     with opened() as stores, out.progress("rehydrating") as advance:
         target = lifecycle.dataset_named(stores, dataset)

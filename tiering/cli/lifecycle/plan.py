@@ -18,9 +18,9 @@ from tiering.model import State
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.plan.estimates import Totals
-    from tiering.lifecycle.plan.placement import Decision
-    from tiering.lifecycle.plans import EstimatedPlans, Surveyed
+    from tiering.lifecycle.plan.estimates import PlanTotals
+    from tiering.lifecycle.plan.placement import PlacementDecision
+    from tiering.lifecycle.plans import EstimatedPlans, SurveyedDataset
     from tiering.model import Dataset, Move, Pin, Reason, Residence, Stay
 
 UNITS_MAX = 60
@@ -122,7 +122,7 @@ def _next_date(reasons: Sequence[Reason]) -> datetime | None:
     return min((reason.until for reason in reasons if reason.until), default=None)
 
 
-def _total_tables(totals: Totals, bases: Sequence[str]) -> list[out.Table]:
+def _total_tables(totals: PlanTotals, bases: Sequence[str]) -> list[out.Table]:
     places = [
         (
             place.place,
@@ -243,7 +243,7 @@ def _show_unmoved(dataset: Dataset, now: datetime, as_json: bool) -> None:
     out.note(f"{dataset.name}: {reason.code}: {reason.text}")
 
 
-def _explained(survey: Surveyed, home: Residence, move: Move | None, stay: Stay | None) -> dict[str, Any]:
+def _explained(survey: SurveyedDataset, home: Residence, move: Move | None, stay: Stay | None) -> dict[str, Any]:
     from tiering.lifecycle.plan.explain import pins_on, rules_of
 
     coming = move.transition if move else None
@@ -272,7 +272,7 @@ def _explained(survey: Surveyed, home: Residence, move: Move | None, stay: Stay 
     }
 
 
-def _explain_tables(survey: Surveyed, rows: Sequence[dict[str, Any]], in_full: bool) -> list[out.Table]:
+def _explain_tables(survey: SurveyedDataset, rows: Sequence[dict[str, Any]], in_full: bool) -> list[out.Table]:
     shown = rows if in_full else rows[-UNITS_MAX:]
     ages = f" (ages as of {format_value(survey.plan.reference)})" if survey.plan.reference else ""
     few = f"; newest {len(shown)} of {len(rows):,}, see --all" if len(shown) < len(rows) else ""
@@ -340,7 +340,7 @@ def placement(
     now = instant(at)
     with opened() as stores:
         results = [
-            ops.Applied(ops.place(stores, stores.heat, target, now))
+            ops.AppliedPlacement(ops.place(stores, stores.heat, target, now))
             for target in select_datasets(stores.policies, dataset)
         ]
         if apply:
@@ -370,7 +370,7 @@ def placement(
         out.note(f"{outcome.dataset}: {outcome.heat}{f'; hot symbols: {hot}' if hot else ''}")
 
 
-def _decision_fields(decision: Decision) -> dict[str, Any]:
+def _decision_fields(decision: PlacementDecision) -> dict[str, Any]:
     score, pin = decision.score, decision.pin
     return {
         "begin": score.begin,
@@ -385,7 +385,7 @@ def _decision_fields(decision: Decision) -> dict[str, Any]:
     }
 
 
-def _decision_row(decision: Decision) -> tuple[Any, ...]:
+def _decision_row(decision: PlacementDecision) -> tuple[Any, ...]:
     score = decision.score
     subject = f"{score.dataset} {score.begin:%Y-%m-%dT%H}" if score.begin else score.dataset
     terms = (f"{term.value} ({term.threshold}) {term.contribution:+d}" for term in score.terms)

@@ -17,7 +17,7 @@ from tiering.model import Transition
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.undo_requests import Undoable
+    from tiering.lifecycle.undo_requests import UndoableMove
     from tiering.model import Dataset
     from tiering.stores.opening import Stores
 
@@ -60,7 +60,7 @@ def undo(
 
     is_many = is_many or delete is not None
 
-    def is_chosen(one: Undoable) -> bool:
+    def is_chosen(one: UndoableMove) -> bool:
         is_of_kind = (not expired or one.transition is Transition.EXPIRE) and delete in (None, one.delete)
         return is_of_kind and (not first or one.moved_at >= first)
 
@@ -95,7 +95,7 @@ def undo(
         out.exit_on_problems([f"Not undone: {text}" for text in _grouped(units, lambda one: one.refusal)])
 
 
-def _list(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None) -> list[Undoable]:
+def _list(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None) -> list[UndoableMove]:
     """List the last move of each unit, and its deletes."""
     from tiering.deletion.undo import list_deletes
     from tiering.lifecycle.undo_requests import list_undoable
@@ -104,7 +104,7 @@ def _list(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | Non
     return sorted(both, key=lambda one: (one.begin, one.move_id))
 
 
-def _latest(listed: Iterable[Undoable]) -> list[Undoable]:
+def _latest(listed: Iterable[UndoableMove]) -> list[UndoableMove]:
     """Keep the last entry of each unit."""
     return list({one.unit: one for one in listed}.values())
 
@@ -112,16 +112,16 @@ def _latest(listed: Iterable[Undoable]) -> list[Undoable]:
 def _undo(
     stores: Stores,
     dataset: Dataset,
-    wanted: Sequence[Undoable],
-    goes_on: Callable[[Undoable], bool] | None,
+    wanted: Sequence[UndoableMove],
+    goes_on: Callable[[UndoableMove], bool] | None,
     now: datetime,
     reason: str,
-) -> list[Undoable]:
+) -> list[UndoableMove]:
     """Undo the moves, and then those before them that `goes_on` accepts."""
     from tiering.deletion.undo import undo_deletes
     from tiering.lifecycle.undo_requests import undo as undo_moves
 
-    results: list[Undoable] = []
+    results: list[UndoableMove] = []
     while wanted:
         with out.progress(f"undo {dataset.name}", len(wanted)) as advance:
             done = []
@@ -135,7 +135,7 @@ def _undo(
     return results
 
 
-def _table(title: str, units: Sequence[Undoable], is_done: bool) -> out.Table:
+def _table(title: str, units: Sequence[UndoableMove], is_done: bool) -> out.Table:
     heads = ["unit", "move", "moved at", "from", "to", "rows", "late rows" if is_done else "until"]
     rows = [
         (u.unit, f"delete {u.delete}" if u.delete else u.transition, u.moved_at, u.tier, u.returns_to, u.row_count,
@@ -145,7 +145,7 @@ def _table(title: str, units: Sequence[Undoable], is_done: bool) -> out.Table:
     return out.Table(title, heads, rows, ["moved at"])
 
 
-def _grouped(units: Sequence[Undoable], text_of: Callable[[Undoable], str]) -> list[str]:
+def _grouped(units: Sequence[UndoableMove], text_of: Callable[[UndoableMove], str]) -> list[str]:
     """Give each text once, with the first units that it applies to."""
     names: dict[str, list[str]] = defaultdict(list)
     for one in filter(text_of, units):

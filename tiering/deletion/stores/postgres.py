@@ -24,7 +24,7 @@ KEYS, ROWS = "pg_temp.delete_keys", "pg_temp.delete_rows"
 
 
 @dataclass(frozen=True, slots=True)
-class Rows:
+class UnitRows:
     """A unit's rows in one database. In all statements, the row at hand is `r`.
 
     Attributes:

@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tiering.embedded.errors import StackError
-from tiering.embedded.install.lock import Lock, find_lock
+from tiering.embedded.install.lock import PackageLock, find_lock
 from tiering.settings import ServerSettings, load_server_settings
 
 MANIFEST = "tiering-manifest.json"
@@ -57,7 +57,7 @@ def list_caches(settings: ServerSettings) -> list[Path]:
     return [Path(os.path.realpath(Path(base, "tiering", "servers"))) for base in bases]
 
 
-def find_prefix(settings: ServerSettings, lock: Lock) -> Path | None:
+def find_prefix(settings: ServerSettings, lock: PackageLock) -> Path | None:
     """Find the directory that a lock was installed in, even if it is damaged. A complete one is preferred."""
     found = [cache / lock.digest for cache in list_caches(settings) if os.path.isdir(cache / lock.digest)]
     return max(found, key=lambda one: (is_complete(one), is_complete(one, OPTIONAL_PACKAGES)), default=None)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tiering.embedded.errors import StackError, Unavailable
-from tiering.embedded.install.lock import OPTIONAL_SPECS, SPECS, Lock
+from tiering.embedded.install.lock import OPTIONAL_SPECS, SPECS, PackageLock
 from tiering.settings import ServerSettings
 
 CAUSE_CHARACTERS_MAX = 400
@@ -49,7 +49,7 @@ def channel_url(settings: ServerSettings) -> str:
     return (mirror.get_secret_value() if mirror else _run("address")).rstrip("/")
 
 
-def solve(settings: ServerSettings, platform: str) -> Lock:
+def solve(settings: ServerSettings, platform: str) -> PackageLock:
     """Choose the newest packages within the supported major versions that the channel has.
 
     Raises:
@@ -59,12 +59,12 @@ def solve(settings: ServerSettings, platform: str) -> Lock:
     with tempfile.TemporaryDirectory(prefix="tiering-solve-") as cache:
         request = {"platform": platform, "specs": SPECS, "optional": OPTIONAL_SPECS, "cache": cache, "timeout": timeout}
         try:
-            return Lock.parse(_run("solve", (), url=url, **request))
+            return PackageLock.parse(_run("solve", (), url=url, **request))
         except StackError as exc:
             raise Unavailable("solve", f"{'; '.join(SPECS)} for {platform}", exc.cause, OTHER_SOURCE) from None
 
 
-def link(lock: Lock, archives: Path, target: Path, prefix: Path, held: int) -> None:
+def link(lock: PackageLock, archives: Path, target: Path, prefix: Path, held: int) -> None:
     """Unpack verified archives into `target`, which the caller then renames to `prefix`.
 
     The child inherits the file lock `held`: if the caller is killed, the next installer waits for the child.

@@ -14,7 +14,7 @@ import httpx
 
 from tiering.embedded.errors import NotOnMirror, StackError, Unavailable
 from tiering.embedded.install.conda import OTHER_SOURCE
-from tiering.embedded.install.lock import Package
+from tiering.embedded.install.lock import LockedPackage
 
 CONNECTIONS = 4
 ATTEMPTS_WITHOUT_PROGRESS = 3
@@ -22,7 +22,7 @@ RETRY_SECONDS = 0.5
 BAR_WIDTH = 20
 
 
-def is_intact(package: Package, file: Path) -> bool:
+def is_intact(package: LockedPackage, file: Path) -> bool:
     """Check that a file exists and is the package's archive."""
     if not file.is_file() or file.stat().st_size != package.size:
         return False
@@ -31,7 +31,7 @@ def is_intact(package: Package, file: Path) -> bool:
 
 
 def download(
-    packages: Sequence[Package], url: str, folder: Path, timeout: float, report: Callable[[str], None]
+    packages: Sequence[LockedPackage], url: str, folder: Path, timeout: float, report: Callable[[str], None]
 ) -> None:
     """Download packages from the channel at `url`. The first failure stops the others; partial files are kept.
 
@@ -46,7 +46,9 @@ def download(
         cause = f"the proxy or certificate settings cannot be used ({type(exc).__name__})"
         raise Unavailable("download", "servers", cause, "Check HTTPS_PROXY, ALL_PROXY and SSL_CERT_FILE.") from None
     with client, ThreadPoolExecutor(CONNECTIONS) as pool:
-        transfer = _Transfer(client, httpx.URL(url), folder, _Meter(sum(package.size for package in packages), report))
+        transfer = _ChannelTransfer(
+            client, httpx.URL(url), folder, _DownloadMeter(sum(package.size for package in packages), report)
+        )
         try:
             largest_first = sorted(packages, key=lambda package: -package.size)
             for future in as_completed([pool.submit(transfer.fetch, package) for package in largest_first]):
@@ -55,7 +57,7 @@ def download(
             transfer.cancelled.set()
 
 
-class _Meter:
+class _DownloadMeter:
     """Reports the progress of all downloads: as a bar on a terminal, and in a few plain lines elsewhere."""
 
     def __init__(self, total_bytes: int, report: Callable[[str], None]) -> None:
@@ -65,7 +67,7 @@ class _Meter:
         self._sizes: dict[str, int] = {}
         self._lock = threading.Lock()
 
-    def update(self, package: Package, size: int) -> None:
+    def update(self, package: LockedPackage, size: int) -> None:
         with self._lock:
             self._sizes[package.file] = min(size, package.size)
             done = sum(self._sizes.values())
@@ -75,17 +77,17 @@ class _Meter:
                 self._report(f"{bar}downloaded {done / 1e6:.0f} of {self._total_bytes / 1e6:.0f} MB")
 
 
-class _Transfer:
+class _ChannelTransfer:
     """The downloads from one channel into one folder."""
 
-    def __init__(self, client: httpx.Client, url: httpx.URL, folder: Path, meter: _Meter) -> None:
+    def __init__(self, client: httpx.Client, url: httpx.URL, folder: Path, meter: _DownloadMeter) -> None:
         self._client, self._folder, self._meter = client, folder, meter
         # httpx logs URLs, so the password goes apart.
         self._auth = (url.username, url.password) if url.userinfo else None
         self._url, self._host = str(url.copy_with(userinfo=b"")), url.netloc.decode()
         self.cancelled = threading.Event()
 
-    def fetch(self, package: Package) -> None:
+    def fetch(self, package: LockedPackage) -> None:
         part = self._folder / f"{package.archive}.part"
         for _ in range(2):  # the damage may be in the part that an earlier run left
             self._complete(package, part)
@@ -98,7 +100,7 @@ class _Transfer:
         cause = f"{self._host} sent a file whose SHA-256 is not the one in the lock"
         raise StackError("download", package.archive, cause, OTHER_SOURCE)
 
-    def _complete(self, package: Package, part: Path) -> None:
+    def _complete(self, package: LockedPackage, part: Path) -> None:
         """Request the rest of a file again and again, for as long as it grows."""
         part.touch()
         failures, longest = 0, part.stat().st_size
@@ -111,7 +113,7 @@ class _Transfer:
                 raise Unavailable("download", package.archive, cause, f"Run the command again. {OTHER_SOURCE}")
             self.cancelled.wait(RETRY_SECONDS * failures)
 
-    def _request(self, package: Package, part: Path) -> str:
+    def _request(self, package: LockedPackage, part: Path) -> str:
         """Append what one request delivers; return why it failed, or nothing if the response came to its end."""
         size = part.stat().st_size
         headers = {"Range": f"bytes={size}-"} if size else {}

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tiering.embedded.errors import NotOnMirror, StackError, Unavailable
 from tiering.embedded.install import cache, conda, machine
-from tiering.embedded.install.lock import Lock, current_platform, find_lock, read_lock
+from tiering.embedded.install.lock import PackageLock, current_platform, find_lock, read_lock
 from tiering.settings import ServerSettings, load_server_settings
 
 Report = Callable[[str, str], None]
@@ -26,7 +26,7 @@ FOLDER_LOCK = "lock.json"
 
 
 @dataclass(frozen=True)
-class Verification:
+class InstallationCheck:
     """The result of checking an installation: how many files it has, and which were missing or changed."""
 
     directory: Path
@@ -58,7 +58,7 @@ def install(report: Report, without: Collection[str] = ()) -> Path:
     return prefix / "bin"
 
 
-def verify(report: Report, repair: bool = False) -> Verification:
+def verify(report: Report, repair: bool = False) -> InstallationCheck:
     """Compare every installed file with its hash. With `repair`, replace the damaged ones; servers may be running.
 
     Raises:
@@ -73,10 +73,10 @@ def verify(report: Report, repair: bool = False) -> Verification:
     if damaged and repair:
         with _changing(prefix.parent, report) as held:
             _build(settings, lock, prefix, cache.find_absent(prefix), held, report)
-    return Verification(prefix, len(cache.read_manifest(prefix)), damaged, repaired=bool(damaged) and repair)
+    return InstallationCheck(prefix, len(cache.read_manifest(prefix)), damaged, repaired=bool(damaged) and repair)
 
 
-def download_to(folder: Path, report: Report) -> Lock:
+def download_to(folder: Path, report: Report) -> PackageLock:
     """Fill a folder with the archives that a machine without network needs; return what it now holds.
 
     Raises:
@@ -91,7 +91,7 @@ def download_to(folder: Path, report: Report) -> Lock:
     return lock
 
 
-def _require_lock(settings: ServerSettings) -> Lock:
+def _require_lock(settings: ServerSettings) -> PackageLock:
     if (lock := find_lock(settings)) is None:
         hint = f"Run `tiering servers lock FILE` and set TIERING_SERVERS_LOCK to that file. Or: {machine.OWN_SERVERS}"
         raise Unavailable("install", "servers", f"there is no lock for {current_platform()}", hint)
@@ -111,7 +111,9 @@ def _changing(directory: Path, report: Report, hint: str = cache.ELSEWHERE) -> I
         raise StackError("install", "servers", cause, f"Free some disk space. Or: {hint}" if is_full else hint) from exc
 
 
-def _build(settings: ServerSettings, lock: Lock, prefix: Path, without: set[str], held: int, report: Report) -> None:
+def _build(
+    settings: ServerSettings, lock: PackageLock, prefix: Path, without: set[str], held: int, report: Report
+) -> None:
     """Build the installation in the staging directory, then put it in place or update the existing one from it."""
     staging, archives = prefix.with_name("staging"), settings.servers_archives or prefix.with_name("archives")
     shutil.rmtree(staging, ignore_errors=True)
@@ -145,7 +147,7 @@ def _build(settings: ServerSettings, lock: Lock, prefix: Path, without: set[str]
     report(PROGRESS, "installed")
 
 
-def _leave_out(lock: Lock, programs: Collection[str]) -> Lock:
+def _leave_out(lock: PackageLock, programs: Collection[str]) -> PackageLock:
     names = {cache.OPTIONAL_PACKAGES[program] for program in programs}
     return replace(lock, packages=tuple(package for package in lock.packages if package.name not in names))
 
@@ -164,11 +166,13 @@ def _put_in_place(built: Path, prefix: Path) -> None:
         os.replace(built / name, prefix / name)
 
 
-def _fetch(settings: ServerSettings, lock: Lock, folder: Path, report: Report, without: Collection[str] = ()) -> Lock:
+def _fetch(
+    settings: ServerSettings, lock: PackageLock, folder: Path, report: Report, without: Collection[str] = ()
+) -> PackageLock:
     """Download what the folder lacks; return the lock, or its substitute if the channel lacks a locked file."""
     from tiering.embedded.install.download import download, is_intact
 
-    def fetch_missing(wanted: Lock) -> None:
+    def fetch_missing(wanted: PackageLock) -> None:
         if missing := [package for package in wanted.packages if not is_intact(package, folder / package.archive)]:
             url = conda.channel_url(settings)
             download(missing, url, folder, settings.servers_timeout_seconds, partial(report, PROGRESS))
@@ -183,7 +187,7 @@ def _fetch(settings: ServerSettings, lock: Lock, folder: Path, report: Report, w
     return lock
 
 
-def _check_offline(lock: Lock, folder: Path, report: Report) -> Lock:
+def _check_offline(lock: PackageLock, folder: Path, report: Report) -> PackageLock:
     """Check the archives of an offline folder; return the lock, or the substitute that was downloaded into it."""
     from tiering.embedded.install.download import is_intact
 
@@ -202,5 +206,5 @@ def _check_offline(lock: Lock, folder: Path, report: Report) -> Lock:
     return lock
 
 
-def _describe(lock: Lock) -> str:
+def _describe(lock: PackageLock) -> str:
     return ", ".join(f"{package.name} {package.version} (licence: {package.license})" for package in lock.servers)

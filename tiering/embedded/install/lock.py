@@ -26,7 +26,7 @@ ARCHIVE = re.compile(r"[\w-]+/(?P<name>\w[\w.+-]*)-(?P<version>[\w.+!]+)-[\w.+]+
 
 
 @dataclass(frozen=True)
-class Package:
+class LockedPackage:
     """One archive; `file` is its path in the channel, such as `linux-64/zstd-1.5.7-hb78ec9c_7.conda`."""
 
     file: str
@@ -55,17 +55,17 @@ class Package:
 
 
 @dataclass(frozen=True)
-class Lock:
+class PackageLock:
     """A complete set of packages; `glibc` is the oldest version that they run on, empty if they do not need it."""
 
     platform: str
     glibc: str
-    packages: tuple[Package, ...]
+    packages: tuple[LockedPackage, ...]
 
     @classmethod
-    def parse(cls, document: dict[str, Any]) -> Lock:
+    def parse(cls, document: dict[str, Any]) -> PackageLock:
         """Build a lock from its JSON document."""
-        return cls(document["platform"], document["glibc"], tuple(Package(**one) for one in document["packages"]))
+        return cls(document["platform"], document["glibc"], tuple(LockedPackage(**one) for one in document["packages"]))
 
     @property
     def digest(self) -> str:
@@ -78,7 +78,7 @@ class Lock:
         return sum(package.size for package in self.packages)
 
     @property
-    def servers(self) -> list[Package]:
+    def servers(self) -> list[LockedPackage]:
         """The packages that were requested, without their dependencies."""
         names = [spec.split()[0] for spec in (*SPECS, *OPTIONAL_SPECS)]
         return [package for name in names for package in self.packages if package.name == name]
@@ -95,7 +95,7 @@ def current_platform() -> str:
     return f"{'osx' if sys.platform == 'darwin' else sys.platform}-{'64' if machine == 'x86_64' else machine}"
 
 
-def find_lock(settings: ServerSettings) -> Lock | None:
+def find_lock(settings: ServerSettings) -> PackageLock | None:
     """Read the configured lock, or else the one shipped for this platform; None if there is neither."""
     shipped = LOCKS / f"{current_platform()}.json"
     if settings.servers_lock is None and not shipped.exists():
@@ -103,14 +103,14 @@ def find_lock(settings: ServerSettings) -> Lock | None:
     return read_lock(settings.servers_lock or shipped)
 
 
-def read_lock(file: Path) -> Lock:
+def read_lock(file: Path) -> PackageLock:
     """Read a lock file.
 
     Raises:
         StackError: it is missing or malformed.
     """
     try:
-        return Lock.parse(json.loads(file.read_bytes()))
+        return PackageLock.parse(json.loads(file.read_bytes()))
     except (OSError, ValueError, TypeError, KeyError) as exc:
         cause = exc.strerror if isinstance(exc, OSError) else f"it is not a lock file ({exc})"
         raise StackError("read", str(file), str(cause), "Create a lock with `tiering servers lock`.") from exc

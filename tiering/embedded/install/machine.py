@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 
 from tiering.embedded.errors import StackError, Unavailable
-from tiering.embedded.install.lock import Lock, current_platform
+from tiering.embedded.install.lock import PackageLock, current_platform
 
 PREFIX_BYTES_MAX = 200
 """conda packages reserve 255 bytes for the installation's path in their programs."""
@@ -37,7 +37,7 @@ def check_cpu(cpuinfo: Path = Path("/proc/cpuinfo")) -> None:
         raise StackError("start", "MongoDB", "this CPU has no AVX instructions, which mongod requires", hint)
 
 
-def check_system(lock: Lock) -> None:
+def check_system(lock: PackageLock) -> None:
     """Check the platform and the C library.
 
     Raises:

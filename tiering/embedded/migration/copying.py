@@ -19,7 +19,7 @@ from tiering.model.text import plural
 from tiering.stores.bson import edit
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.server import dump
-from tiering.stores.mongo.server.connection import MongoServer, Shape
+from tiering.stores.mongo.server.connection import CollectionShape, MongoServer
 
 REPORT_SECONDS = 5.0
 HINT = "Nothing was switched, and the previous release still opens this stack. See docs/upgrading.md."
@@ -47,7 +47,9 @@ def copy_and_compare(source_url: SecretStr, target_url: SecretStr, report: Calla
     return f"{plural(documents, 'document')} in {plural(len(shapes), 'collection')} with {indexes}"
 
 
-def _copy_collection(source: MongoServer, target: MongoServer, shape: Shape, report: Callable[[str], None]) -> int:
+def _copy_collection(
+    source: MongoServer, target: MongoServer, shape: CollectionShape, report: Callable[[str], None]
+) -> int:
     namespace, copied, reported_at = shape.namespace, 0, time.monotonic()
     dump.create(target, namespace, shape.options)
     if shape.kind == "view":
@@ -86,7 +88,7 @@ def _documents(server: MongoServer, namespace: str) -> Iterator[bytes]:
             yield document
 
 
-def _compare_shapes(expected: list[Shape], found: Mapping[str, Shape]) -> None:
+def _compare_shapes(expected: list[CollectionShape], found: Mapping[str, CollectionShape]) -> None:
     for shape in expected:
         copy = found.get(shape.namespace)
         if copy is None or copy.kind != shape.kind or not _contains(copy.options, shape.options):

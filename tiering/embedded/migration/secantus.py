@@ -25,9 +25,9 @@ from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
 from tiering.embedded.binaries import find_secantus
-from tiering.embedded.mongo import USER, Mongo
-from tiering.embedded.processes import Command, bare_environment, spawn, stop, wait_ready
-from tiering.embedded.state import State, write_private
+from tiering.embedded.mongo import USER, EmbeddedMongo
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop, wait_ready
+from tiering.embedded.state import StackState, write_private
 
 NEEDS_BACKUP = "needs-backup"
 OLD, NEW, KEPT = "mongo.old", "mongo.new", "mongo.secantusdb"
@@ -36,29 +36,29 @@ STOP_SECONDS_MAX = 30.0
 CONFIGURATION = "[storage]\nttl_sweep_seconds = 0\n"
 
 
-def needs_migration(state: State) -> bool:
+def needs_migration(state: StackState) -> bool:
     """Return whether the stack's MongoDB directory was written by SecantusDB: `mongod` always has a key file."""
     directory = state.directory / "mongo"
     return (directory / "data").exists() and not (directory / "members.key").exists()
 
 
-def is_unfinished(state: State) -> bool:
+def is_unfinished(state: StackState) -> bool:
     """Return whether `migrate` has work to do: all of it, or the second rename."""
     is_between = (state.directory / NEW / NEEDS_BACKUP).exists() and not (state.directory / "mongo" / "data").exists()
     return is_between or needs_migration(state)
 
 
-def needs_backup(state: State) -> bool:
+def needs_backup(state: StackState) -> bool:
     """Return whether the directory was migrated and has not been backed up since."""
     return (state.directory / "mongo" / NEEDS_BACKUP).exists()
 
 
-def record_backup(state: State) -> None:
+def record_backup(state: StackState) -> None:
     """Record that the migrated directory has a full backup."""
     (state.directory / "mongo" / NEEDS_BACKUP).unlink(missing_ok=True)
 
 
-def migrate(state: State, report: Callable[[str], None]) -> None:
+def migrate(state: StackState, report: Callable[[str], None]) -> None:
     """Migrate the directory if it needs it, or finish a migration that was killed. Its server must be stopped.
 
     Raises:
@@ -82,10 +82,10 @@ def migrate(state: State, report: Callable[[str], None]) -> None:
         _rename(new, current)
 
 
-def _copy(state: State, program: Path, report: Callable[[str], None]) -> str:
+def _copy(state: StackState, program: Path, report: Callable[[str], None]) -> str:
     from tiering.embedded.migration.copying import copy_and_compare  # imports NumPy and Numba
 
-    target = Mongo(state, NEW)
+    target = EmbeddedMongo(state, NEW)
     state.drop_ports(OLD, NEW)
     target.prepare()
     source = _secantus_command(state, program)
@@ -99,19 +99,19 @@ def _copy(state: State, program: Path, report: Callable[[str], None]) -> str:
     return summary
 
 
-def _secantus_command(state: State, program: Path) -> Command:
+def _secantus_command(state: StackState, program: Path) -> ServerCommand:
     directory, configuration = state.directory / "mongo", state.directory / NEW / "secantusd.toml"
     configuration.write_text(CONFIGURATION)
     arguments: list[str | Path] = [program, "--config", configuration, "--storage-path", directory / "data"]
     arguments += ["--host", "127.0.0.1", "--port", str(state.port(OLD)), "--cache-size", "256M"]
     # A first start that was killed may not have created the user, and then it stored nothing.
     arguments += ["--auth"] if (directory / "has-user").exists() else []
-    return Command(
+    return ServerCommand(
         OLD, arguments, state.directory / "logs" / f"{OLD}.log", bare_environment(state.directory), directory
     )
 
 
-def _find_url(state: State) -> str | None:
+def _find_url(state: StackState) -> str | None:
     """Find the URL that the old server accepts; None while it does not answer."""
     passwords = [state.secret("mongo"), state.former_secret("mongo")]
     logins = [f"{USER}:{password}@" for password in passwords if password]
@@ -124,7 +124,7 @@ def _find_url(state: State) -> str | None:
 
 
 @contextlib.contextmanager
-def _running(state: State, command: Command, is_ready: Callable[[], bool]) -> Iterator[None]:
+def _running(state: StackState, command: ServerCommand, is_ready: Callable[[], bool]) -> Iterator[None]:
     process = spawn(command, partial(state.record_process, command.name))
     try:
         wait_ready(command.name, process, command.log, is_ready)
@@ -133,7 +133,7 @@ def _running(state: State, command: Command, is_ready: Callable[[], bool]) -> It
         _stop(state, command.name)
 
 
-def _stop(state: State, name: str) -> None:
+def _stop(state: StackState, name: str) -> None:
     if process := state.process(name):
         stop(process, signal.SIGTERM, STOP_SECONDS_MAX)
         state.record_process(name, None)

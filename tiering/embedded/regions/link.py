@@ -8,11 +8,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from tiering.embedded.ports import is_port_open
-from tiering.embedded.processes import Command, bare_environment
-from tiering.embedded.state import State, write_private
+from tiering.embedded.processes import ServerCommand, bare_environment
+from tiering.embedded.state import StackState, write_private
 
 
-class Link:
+class RegionLink:
     """Forwards local ports to the services of another region. Its process, ports and files are named `line`.
 
     Args:
@@ -22,7 +22,7 @@ class Link:
 
     name = "line"
 
-    def __init__(self, state: State, targets: Mapping[str, Callable[[], int]]) -> None:
+    def __init__(self, state: StackState, targets: Mapping[str, Callable[[], int]]) -> None:
         self._state, self._targets = state, targets
         self._file = state.directory / "line.json"
         self.port_names = tuple(f"line.{service}" for service in targets)
@@ -50,11 +50,11 @@ class Link:
         """Write the current routes to the control file."""
         self.change()
 
-    def commands(self) -> Sequence[Command]:
+    def commands(self) -> Sequence[ServerCommand]:
         """Return the command that starts the relay."""
         arguments: list[str | Path] = [sys.executable, "-I", Path(__file__).with_name("relay.py"), self._file]
         log = self._state.directory / "logs" / "line.log"
-        return [Command(self.name, arguments, log, bare_environment(self._state.directory))]
+        return [ServerCommand(self.name, arguments, log, bare_environment(self._state.directory))]
 
     def is_ready(self) -> bool:
         """Return whether the relay listens on all its ports."""

@@ -16,9 +16,9 @@ from bson import Timestamp
 from pymongo.errors import PyMongoError
 from typing_extensions import override
 
-from tiering.embedded.mongo import Client, Mongo, is_outside_set, read_config, voter_at
-from tiering.embedded.regions.link import Link
-from tiering.embedded.state import State
+from tiering.embedded.mongo import Client, EmbeddedMongo, is_outside_set, read_config, voter_at
+from tiering.embedded.regions.link import RegionLink
+from tiering.embedded.state import StackState
 
 SETTINGS = {
     # An initial sync begins after two heartbeats, and a lifted fence ends with the election timeout.
@@ -31,8 +31,8 @@ _NOTHING = Timestamp(0, 0)
 """The optime of a member whose initial sync has not ended."""
 
 
-class MongoMember(Mongo):
-    """A secondary that is filled by initial sync. Once promoted, it behaves as `Mongo`.
+class MongoMember(EmbeddedMongo):
+    """A secondary that is filled by initial sync. Once promoted, it behaves as `EmbeddedMongo`.
 
     Args:
         state: the state of its own region.
@@ -40,7 +40,7 @@ class MongoMember(Mongo):
         link: the link to that server.
     """
 
-    def __init__(self, state: State, primary: Mongo, link: Link) -> None:
+    def __init__(self, state: StackState, primary: EmbeddedMongo, link: RegionLink) -> None:
         super().__init__(state)
         self._primary, self._link = primary, link
 

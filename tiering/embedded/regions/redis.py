@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing_extensions import override
 
 from tiering.embedded.redis_cluster import MASTERS, RedisCluster
-from tiering.embedded.state import State
+from tiering.embedded.state import StackState
 
 
 class RedisReplicas(RedisCluster):
@@ -19,7 +19,7 @@ class RedisReplicas(RedisCluster):
         home_state: the state of the region that has the masters.
     """
 
-    def __init__(self, state: State, home_state: State) -> None:
+    def __init__(self, state: StackState, home_state: StackState) -> None:
         super().__init__(state, is_passive=True)
         self._home_state = home_state
 

@@ -23,7 +23,7 @@ MEMBER_HANDSHAKE = b"internalClient"
 """A field of the first message that one replica set member sends to another."""
 
 
-class Relay:
+class PortRelay:
     """Forwards traffic between pairs of loopback ports."""
 
     def __init__(self, file: str) -> None:
@@ -100,4 +100,4 @@ async def _read_mongo_message(reader: asyncio.StreamReader) -> bytes:
 
 
 if __name__ == "__main__":
-    asyncio.run(Relay(sys.argv[1]).run())
+    asyncio.run(PortRelay(sys.argv[1]).run())

@@ -7,19 +7,19 @@ from pathlib import Path
 
 from typing_extensions import override
 
-from tiering.embedded.mongo import Mongo
+from tiering.embedded.mongo import EmbeddedMongo
 from tiering.embedded.redis_cluster import RedisCluster
-from tiering.embedded.regions.link import Link
+from tiering.embedded.regions.link import RegionLink
 from tiering.embedded.regions.mongo import MongoMember
 from tiering.embedded.regions.redis import RedisReplicas
-from tiering.embedded.service import Service
+from tiering.embedded.service import EmbeddedService
 from tiering.embedded.stack import REGIONS, Report, Stack, ignore_report
-from tiering.embedded.standby import Standby
+from tiering.embedded.standby import StandbyPostgres
 
 WITNESS_BUCKET = "tiering-witness"
 OPLOG_FOLLOWER = "follower"
 """A process with which earlier releases copied MongoDB. It may still be running after an upgrade."""
-REPLICA_ONLY = (OPLOG_FOLLOWER, Link.name)
+REPLICA_ONLY = (OPLOG_FOLLOWER, RegionLink.name)
 """Processes that run only in a region that replicates another one."""
 
 
@@ -43,17 +43,17 @@ class RegionStack(Stack):
             "mongo": lambda: home.state.port("mongo"),
             "s3": lambda: home.state.port("s3.s3"),
         }
-        self.link = Link(self.state, targets)
+        self.link = RegionLink(self.state, targets)
         slot = "region_" + name.replace("-", "_")
-        self.standby = Standby(self.state, home.postgres, lambda: self.link.port("postgres"), name, slot)
+        self.standby = StandbyPostgres(self.state, home.postgres, lambda: self.link.port("postgres"), name, slot)
         self.postgres = self.standby
         if directory is None:
             self.redis = RedisReplicas(self.state, home.state)
         else:  # its nodes are already members, and will replicate the masters that replaced them
             self.redis = RedisCluster(self.state, is_passive=True)
         self.mongo = MongoMember(self.state, home.mongo, self.link)
-        every: tuple[Service, ...] = (self.link, self.postgres, self.redis, self.mongo, self.s3)
-        wanted = {Link.name, *home._services}
+        every: tuple[EmbeddedService, ...] = (self.link, self.postgres, self.redis, self.mongo, self.s3)
+        wanted = {RegionLink.name, *home._services}
         self._services = {service.name: service for service in every if service.name in wanted}
 
     def become_primary(self) -> None:
@@ -62,7 +62,7 @@ class RegionStack(Stack):
             self.stop(service)
         self._services = {name: one for name, one in self._services.items() if name not in REPLICA_ONLY}
         self.redis.is_passive = False
-        self.mongo = Mongo(self.state)
+        self.mongo = EmbeddedMongo(self.state)
         if "mongo" in self._services:
             self._services["mongo"] = self.mongo
 
@@ -88,7 +88,7 @@ class RegionStack(Stack):
             self.stop(OPLOG_FOLLOWER)
             if isinstance(member, MongoMember) and member.is_foreign():
                 self._resync(member, "is not a member of the primary's replica set")
-            if Link.name in self._services:
+            if RegionLink.name in self._services:
                 self._start(self.link)
         super().up(tell_clients)
         if isinstance(member, MongoMember) and member.is_stale():

@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 
 from tiering.embedded.errors import StackError
-from tiering.embedded.processes import NOBODY, Command, Process, spawn, stop
-from tiering.embedded.state import State
+from tiering.embedded.processes import NOBODY, ProcessIdentity, ServerCommand, spawn, stop
+from tiering.embedded.state import StackState
 from tiering.settings import ENV_FILE, read_variables
 from tiering.stores.temporary import find_abandoned, locked_directory
 
@@ -30,9 +30,9 @@ def scratch_directory(parent: Path | None, prefix: str) -> Iterator[Path]:
         yield directory
 
 
-def spawn_scratch(directory: Path, command: Command) -> Process:
+def spawn_scratch(directory: Path, command: ServerCommand) -> ProcessIdentity:
     """Start a server and record it in a scratch directory, as a `Stack` there would, for `remove_abandoned`."""
-    return spawn(command, partial(State(directory).record_process, command.name))
+    return spawn(command, partial(StackState(directory).record_process, command.name))
 
 
 def remove_abandoned(parent: Path | None) -> list[Path]:
@@ -58,5 +58,5 @@ def configured_parent(env_file: Path = ENV_FILE) -> Path | None:
 def _stop_servers(directory: Path) -> None:
     with suppress(FileNotFoundError, StackError):  # no server was started; or one is stuck in the kernel
         if (directory / "stack.json").lstat().st_uid == os.geteuid():  # nobody else may choose what we signal
-            for process in State(directory).processes().values():
+            for process in StackState(directory).processes().values():
                 stop(process, signal.SIGINT, STOP_SECONDS_MAX)

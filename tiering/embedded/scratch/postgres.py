@@ -20,8 +20,8 @@ from typing_extensions import override
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import (
-    Command,
-    Process,
+    ProcessIdentity,
+    ServerCommand,
     bare_environment,
     chown_to_nobody,
     find_descendants,
@@ -31,7 +31,7 @@ from tiering.embedded.processes import (
     stop,
     wait_ended,
 )
-from tiering.embedded.progress import Progress
+from tiering.embedded.progress import WaitProgress
 from tiering.embedded.scratch.directories import scratch_directory, spawn_scratch
 from tiering.embedded.state import write_private
 from tiering.errors import SettingsError, VerificationError
@@ -98,7 +98,7 @@ class LocalScratchPostgres(ScratchPostgres):
             finally:
                 _shut_down(process)
 
-    def _spawn(self, directory: Path, private: Path, port: int) -> tuple[Process, Path]:
+    def _spawn(self, directory: Path, private: Path, port: int) -> tuple[ProcessIdentity, Path]:
         hba, log = private / "pg_hba.conf", private / "log"
         write_private(hba, HBA)
         log.touch(mode=0o600)
@@ -117,22 +117,24 @@ class LocalScratchPostgres(ScratchPostgres):
         for key, value in settings.items():
             arguments += ["-c", f"{key}={value}"]
         environment = bare_environment(private)
-        command = Command("scratch", arguments, log, environment, directory, unprivileged=True)
+        command = ServerCommand("scratch", arguments, log, environment, directory, unprivileged=True)
         return spawn_scratch(private, command), log
 
 
 def _read_prepared_max(programs: Path, directory: Path, log: Path) -> str:
     """Return room for the original server's prepared transactions. Its setting may have been outside the directory."""
     control = run_tool(
-        Command("pg_controldata", [programs / "pg_controldata", directory], log, bare_environment(directory))
+        ServerCommand("pg_controldata", [programs / "pg_controldata", directory], log, bare_environment(directory))
     )
     found = re.search(r"max_prepared_xacts setting: +(\d+)", control)
     return str(max(int(found[1]) if found else 0, PREPARED_MIN))
 
 
-def _await_recovery(entries: Sequence[ScratchServer], process: Process, log: Path, private: Path) -> ScratchServer:
+def _await_recovery(
+    entries: Sequence[ScratchServer], process: ProcessIdentity, log: Path, private: Path
+) -> ScratchServer:
     """Wait until the server is promoted; return the first of `entries` whose database accepts connections."""
-    progress = Progress(lambda: [process.pid], work_seconds_max=RECOVER_CPU_SECONDS_MAX)
+    progress = WaitProgress(lambda: [process.pid], work_seconds_max=RECOVER_CPU_SECONDS_MAX)
     while (server := _find_promoted(entries, private)) is None:
         if not is_running(process):
             errors = _summarize_log(log)
@@ -149,7 +151,7 @@ def _await_recovery(entries: Sequence[ScratchServer], process: Process, log: Pat
     return server
 
 
-def _shut_down(process: Process) -> None:
+def _shut_down(process: ProcessIdentity) -> None:
     """Stop a server cleanly, and kill any of its processes that remain."""
     if not is_running(process):
         return

@@ -18,8 +18,8 @@ from redis.exceptions import RedisError
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, Process, bare_environment, stop, wait_ready
-from tiering.embedded.progress import Progress
+from tiering.embedded.processes import ProcessIdentity, ServerCommand, bare_environment, stop, wait_ready
+from tiering.embedded.progress import WaitProgress
 from tiering.embedded.redis_cluster import MEET_AGAIN_SECONDS, cluster_info, connect_node
 from tiering.embedded.scratch.directories import scratch_directory, spawn_scratch
 from tiering.embedded.state import write_private
@@ -76,7 +76,7 @@ def scratch_redis(
 
 def _start(
     running: ExitStack, home: Path, snapshot: Path, password: str, ports: set[int], is_cluster: bool
-) -> tuple[Redis, Process, Path]:
+) -> tuple[Redis, ProcessIdentity, Path]:
     home.mkdir(mode=0o700)
     appended = _place(snapshot, home)
     port = choose_port(ports)
@@ -85,7 +85,7 @@ def _start(
     text = CONFIGURATION.format(port=port, directory=home, password=password, appendonly="yes" if appended else "no")
     write_private(home / "redis.conf", text + appended + (CLUSTER_CONFIGURATION.format(bus=bus) if is_cluster else ""))
     log = home / "log"
-    command = Command(home.name, [find_redis_server(), home / "redis.conf"], log, bare_environment(home))
+    command = ServerCommand(home.name, [find_redis_server(), home / "redis.conf"], log, bare_environment(home))
     process = spawn_scratch(home.parent, command)
     running.callback(stop, process, signal.SIGTERM, 10.0)
     return running.enter_context(connect_node(port, password, timeout=30)), process, log
@@ -101,7 +101,7 @@ def _place(snapshot: Path, home: Path) -> str:
     return AOF_CONFIGURATION.format(name=name)
 
 
-def _wait_loaded(client: Redis, process: Process, log: Path) -> None:
+def _wait_loaded(client: Redis, process: ProcessIdentity, log: Path) -> None:
     def is_loaded() -> bool:
         try:
             return int(client.info("persistence")["loading"]) == 0
@@ -111,7 +111,9 @@ def _wait_loaded(client: Redis, process: Process, log: Path) -> None:
     wait_ready("scratch Redis", process, log, is_loaded)
 
 
-def _form(clients: Sequence[Redis], processes: Sequence[Process], slots: Sequence[Sequence[tuple[int, int]]]) -> None:
+def _form(
+    clients: Sequence[Redis], processes: Sequence[ProcessIdentity], slots: Sequence[Sequence[tuple[int, int]]]
+) -> None:
     """Assign each master the slots that it does not claim yet, and join the masters into one cluster."""
     for number, (client, ranges) in enumerate(zip(clients, slots, strict=True), start=1):
         claimed = {slot for begin, end in own_node(client).slots for slot in range(begin, end + 1)}
@@ -119,7 +121,7 @@ def _form(clients: Sequence[Redis], processes: Sequence[Process], slots: Sequenc
         missing = [slot for begin, end in ranges for slot in range(begin, end + 1) if slot not in claimed]
         if missing:
             _call(client, "CLUSTER ADDSLOTS", *missing)
-    progress, introduced_at = Progress(lambda: [process.pid for process in processes]), -math.inf
+    progress, introduced_at = WaitProgress(lambda: [process.pid for process in processes]), -math.inf
     bus = str(clients[0].config_get("cluster-port")["cluster-port"])
     while not all(_is_formed(client, slots) for client in clients):
         if time.monotonic() - introduced_at > MEET_AGAIN_SECONDS:

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from tiering.erasure.plan import Person
+from tiering.erasure.plan import DataSubject
 from tiering.errors import CorruptCopy, SchemaMismatch
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.table_time import on_clock
@@ -55,13 +55,13 @@ def columns_of(file: IO[bytes]) -> tuple[Column, ...]:
     return tuple(columns)
 
 
-def count_person(file: IO[bytes], dataset: Dataset, person: Person) -> int:
+def count_person(file: IO[bytes], dataset: Dataset, person: DataSubject) -> int:
     """Count the rows that are to be erased."""
     batches = _read(file, dataset, person.name)
     return sum(pc.sum(is_erased(batch, dataset, person)).as_py() or 0 for batch in batches)
 
 
-def times_after(file: IO[bytes], dataset: Dataset, person: Person, until: datetime) -> Iterator[datetime]:
+def times_after(file: IO[bytes], dataset: Dataset, person: DataSubject, until: datetime) -> Iterator[datetime]:
     """Yield the times of the person's rows that are dated after `until`."""
     for batch in _read(file, dataset, person.name):
         times = _times(batch, dataset).filter(is_person(batch, dataset.subject, person.name))
@@ -115,7 +115,7 @@ def _may_hold(chunk: Any, name: str) -> bool:
     return not isinstance(statistics.min, str) or bool(statistics.min <= name <= statistics.max)
 
 
-def is_erased(batch: pa.RecordBatch, dataset: Dataset, person: Person) -> pa.Array:
+def is_erased(batch: pa.RecordBatch, dataset: Dataset, person: DataSubject) -> pa.Array:
     """Return a mask of the rows that are to be erased."""
     mine = is_person(batch, dataset.subject, person.name)
     if person.until is None:
@@ -159,7 +159,7 @@ def _exact_value(exact: str, subject: str) -> str | None:
 
 
 def split(
-    batches: Iterable[pa.RecordBatch], dataset: Dataset, person: Person, *, keep: bool
+    batches: Iterable[pa.RecordBatch], dataset: Dataset, person: DataSubject, *, keep: bool
 ) -> Iterator[pa.RecordBatch]:
     """Yield the rows that stay if `keep` is true, or else those to be erased. Empty batches are skipped."""
     for batch in batches:

@@ -20,7 +20,7 @@ _SEQUENCE = "pg_get_serial_sequence('tiering.erasure', 'erasure_id')"
 
 
 @dataclass(frozen=True, slots=True)
-class Erasure:
+class RunningErasure:
     """A running erasure. `follows` is the id of the person's first one, if this is not it."""
 
     request: ErasureRequest
@@ -74,7 +74,7 @@ def restore_places(database: Postgres, erasure_id: int, listed: Sequence[Mapping
         )
 
 
-def record_regions(database: Postgres, erasure: Erasure, deleted: Mapping[str, int]) -> None:
+def record_regions(database: Postgres, erasure: RunningErasure, deleted: Mapping[str, int]) -> None:
     """Record how many objects were deleted in each other region."""
     with database.transaction("note", "erasure") as connection:
         for region, count in deleted.items():
@@ -122,7 +122,13 @@ def put_checked(database: Postgres, keys: Collection[str], digest: str) -> None:
 
 
 def record_found(
-    connection: Connection, erasure: Erasure, place: str, store: str, dataset: str, begin: datetime | None, count: int
+    connection: Connection,
+    erasure: RunningErasure,
+    place: str,
+    store: str,
+    dataset: str,
+    begin: datetime | None,
+    count: int,
 ) -> None:
     """Record a location before it is modified, so that the counts survive a killed run."""
     execute(
@@ -137,7 +143,7 @@ def record_found(
 
 
 def record_done(
-    connection: Connection, erasure: Erasure, place: str, details: Mapping[str, Any], state: str = "ERASED"
+    connection: Connection, erasure: RunningErasure, place: str, details: Mapping[str, Any], state: str = "ERASED"
 ) -> None:
     """Record a location as `ERASED` or `KEPT`, in the caller's transaction."""
     execute(
@@ -148,7 +154,7 @@ def record_done(
     )
 
 
-def places(database: Postgres, erasure: Erasure) -> list[dict[str, Any]]:
+def places(database: Postgres, erasure: RunningErasure) -> list[dict[str, Any]]:
     """List the locations of an erasure, sorted by store and name."""
     with database.transaction("list places of", "erasure", read_only=True) as connection:
         rows = fetch(

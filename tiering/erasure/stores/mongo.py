@@ -9,11 +9,11 @@ from typing import Any
 
 from bson.datetime_ms import DatetimeMS
 
-from tiering.erasure.plan import Person, Spared
+from tiering.erasure.plan import DataSubject, Spared
 from tiering.model import TimeFormat
 from tiering.model.document_time import TimeField
 from tiering.policy.spans import LATEST, joined
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.remove import raw
 
@@ -22,13 +22,13 @@ _DIGITS_MAX = 18
 
 
 def times_of(
-    documents: Documents, collection: str, path: str, name: str, time_field: TimeField
+    documents: MongoDatabase, collection: str, path: str, name: str, time_field: TimeField
 ) -> list[datetime | None]:
     """Return the time of each of the person's documents; None for an undated one."""
     return [time_field.instant(value) for value in _time_values(documents, collection, path, name, time_field)]
 
 
-def _time_values(documents: Documents, collection: str, path: str, name: str, time_field: TimeField) -> list[Any]:
+def _time_values(documents: MongoDatabase, collection: str, path: str, name: str, time_field: TimeField) -> list[Any]:
     with mapped("find a person in", collection):
         cursor = documents._collection(collection).find(_is_person(path, name), {time_field.name: 1, "_id": 0})
         with closing(cursor):
@@ -36,7 +36,7 @@ def _time_values(documents: Documents, collection: str, path: str, name: str, ti
 
 
 def subjects(
-    documents: Documents, collection: str, path: str, time_field: TimeField
+    documents: MongoDatabase, collection: str, path: str, time_field: TimeField
 ) -> Iterator[tuple[str, datetime | None]]:
     """Yield each subject value as text, with the earliest time of its documents; None if one of them has no time.
 
@@ -59,7 +59,7 @@ def subjects(
 
 
 def remove(
-    documents: Documents, collection: str, path: str, person: Person, time_field: TimeField, spared: Spared
+    documents: MongoDatabase, collection: str, path: str, person: DataSubject, time_field: TimeField, spared: Spared
 ) -> int:
     """Delete the person's documents, except in the spared `[begin, end)` ranges. Return their number."""
     kept = [time_field.filter(begin, end) for begin, end in joined(spared)]
@@ -73,7 +73,7 @@ def remove(
         return int(documents.writable(collection, is_deletion=True).delete_many(filters).deleted_count)
 
 
-def mentions(documents: Documents, collection: str, is_in: Callable[[bytes], bool]) -> int:
+def mentions(documents: MongoDatabase, collection: str, is_in: Callable[[bytes], bool]) -> int:
     """Count the raw BSON batches that mention the person anywhere."""
     with (
         mapped("scan", collection),

@@ -16,7 +16,7 @@ from datetime import datetime
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.erasure.plan import Person, Spared
+from tiering.erasure.plan import DataSubject, Spared
 from tiering.model import Dataset, Unit
 from tiering.model.table_time import is_epoch, on_clock
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, identifier, mapped
@@ -94,7 +94,7 @@ def person_tables(connection: Connection, dataset: Dataset, others: Sequence[str
     return tables
 
 
-def bind(connection: Connection, person: Person) -> None:
+def bind(connection: Connection, person: DataSubject) -> None:
     """Make the person's name known to the transaction. The functions below require it."""
     escaped = "".join(f"\\{ch}" if not (ch.isalnum() or ch == "_" or ord(ch) > 127) else ch for ch in person.name)
     pattern = f'^{escaped}$|"{escaped}"' if person.is_weak else f"(^|[^A-Za-z0-9_]){escaped}($|[^A-Za-z0-9_])"
@@ -102,7 +102,7 @@ def bind(connection: Connection, person: Person) -> None:
     execute(connection, statement, (person.name, pattern))
 
 
-def is_erased(dataset: Dataset, subject_type: str, time_type: str, person: Person) -> sql.Composable:
+def is_erased(dataset: Dataset, subject_type: str, time_type: str, person: DataSubject) -> sql.Composable:
     """Return the SQL condition that a row, or any row of a compressed segment, is to be erased."""
     mine, ts = _is_person(dataset.subject, subject_type), sql.Identifier(dataset.time_column)
     if person.until is None or not _is_time(dataset, time_type):
@@ -131,7 +131,7 @@ def _dated(dataset: Dataset, ts: sql.Composable) -> sql.Composed:
     return sql.SQL("(CASE WHEN {0} >= '0001-01-02' AND {0} < '9999-01-01' THEN {0} END)").format(as_time(dataset, ts))
 
 
-def _is_covered(dataset: Dataset, at: sql.Composable, person: Person) -> sql.Composable:
+def _is_covered(dataset: Dataset, at: sql.Composable, person: DataSubject) -> sql.Composable:
     if person.until is None:
         return sql.SQL("true")
     until, later = sql.Literal(on_clock(dataset, person.until)), sql.Literal(sorted(person.later))
@@ -161,7 +161,7 @@ def _persons_rows(dataset: Dataset, table: PersonTable) -> sql.Composed:
 
 
 def count_by_day(
-    connection: Connection, dataset: Dataset, table: PersonTable, person: Person, edges: Sequence[datetime]
+    connection: Connection, dataset: Dataset, table: PersonTable, person: DataSubject, edges: Sequence[datetime]
 ) -> list[tuple[datetime | None, int]]:
     """Count the person's rows by `period_of`. Rows without a timestamp within the calendar are counted under None."""
     statement = sql.SQL("SELECT CASE WHEN at IS NOT NULL THEN {} END, count(*) FROM {} AND {} GROUP BY 1")
@@ -191,7 +191,9 @@ def subjects(connection: Connection, dataset: Dataset, table: PersonTable) -> li
     return fetch(connection, statement.format(_rows(dataset, table, sql.SQL("true"))))
 
 
-def remove_rows(connection: Connection, dataset: Dataset, table: PersonTable, person: Person, spared: Spared) -> int:
+def remove_rows(
+    connection: Connection, dataset: Dataset, table: PersonTable, person: DataSubject, spared: Spared
+) -> int:
     """Delete the person's rows, except in the spared ranges. Return their number.
 
     A sealed table is locked exclusively, and its write-blocking trigger is disabled within the transaction.

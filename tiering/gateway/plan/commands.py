@@ -14,7 +14,7 @@ from typing import Any
 
 from tiering.gateway.plan import indexes
 from tiering.gateway.plan.filters import EVERYTHING, Reach, either, of_filter
-from tiering.gateway.plan.stubs import Document, Summary
+from tiering.gateway.plan.stubs import Document, StubSummary
 
 STATE_DATABASE = "tiering_gateway"
 HELLO = frozenset({"hello", "isMaster", "ismaster"})
@@ -51,20 +51,20 @@ _LOCAL_STAGES = _OWN_SOURCES | {
 
 
 @dataclass(frozen=True, slots=True)
-class Catalog:
+class StubCatalog:
     """The collections that have stubs, their indexes, and the options of all collections and views beside them.
 
     Each mapping is by namespace: `database.collection`.
     """
 
-    summaries: Mapping[str, Summary]
+    summaries: Mapping[str, StubSummary]
     indexes: Mapping[str, Sequence[Document]]
     options: Mapping[str, Document]
 
 
-def reach_of(command: Document, catalog: Catalog) -> dict[str, Reach]:
+def reach_of(command: Document, catalog: StubCatalog) -> dict[str, Reach]:
     """Return, by namespace, which trimmed documents must be back before the server runs a command."""
-    analysis = _Analysis(catalog)
+    analysis = _CommandAnalysis(catalog)
     try:
         analysis.command(command["$db"], command)
     except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
@@ -72,10 +72,10 @@ def reach_of(command: Document, catalog: Catalog) -> dict[str, Reach]:
     return {namespace: reach for namespace, parts in analysis.found.items() if (reach := either(parts))}
 
 
-class _Analysis:
+class _CommandAnalysis:
     """Collects the reach of one command. It raises one of the errors that `reach_of` catches when in doubt."""
 
-    def __init__(self, catalog: Catalog) -> None:
+    def __init__(self, catalog: StubCatalog) -> None:
         self._catalog = catalog
         self.found: defaultdict[str, list[Reach]] = defaultdict(list)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from tiering.gateway.plan.stubs import Document, Summary, kind_of, token
+from tiering.gateway.plan.stubs import Document, StubSummary, kind_of, token
 
 Box = dict[tuple[str, str], Any]
 """Constraints that all hold: ("$in", field) → a set of values, and ("$gte" or "$lte", kind) → a bound on the time."""
@@ -20,7 +20,7 @@ _BOUNDS = {"$gt": "$gte", "$gte": "$gte", "$lt": "$lte", "$lte": "$lte"}
 _BOXES_MAX, _VALUES_MAX = 8, 20_000
 
 
-def of_filter(query: Any, summary: Summary, is_collated: bool = False) -> Reach:
+def of_filter(query: Any, summary: StubSummary, is_collated: bool = False) -> Reach:
     """Return which trimmed documents a filter can match. With a collation, nothing is concluded from text."""
     reach = EVERYTHING
     for field, test in query.items() if isinstance(query, dict) else ():
@@ -81,7 +81,7 @@ def _operators(test: Any) -> Document:
     return test if first.startswith("$") and first not in ("$ref", "$id", "$db") else {"$eq": test}
 
 
-def _of_test(field: str, operator: str, operand: Any, summary: Summary, is_collated: bool) -> Reach:
+def _of_test(field: str, operator: str, operand: Any, summary: StubSummary, is_collated: bool) -> Reach:
     values = operand if operator == "$in" and isinstance(operand, list) else [operand]
     kinds = [kind for value in values if (kind := kind_of(value)) and not (is_collated and isinstance(value, str))]
     if len(kinds) < len(values) or (operator not in ("$eq", "$in") and operator not in _BOUNDS):

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from tiering.gateway.plan.commands import Catalog
+from tiering.gateway.plan.commands import StubCatalog
 from tiering.gateway.plan.filters import Reach, either, of_filter
-from tiering.gateway.plan.stubs import DATE, INTEGER, TEXT, Document, Summary, kind_of
+from tiering.gateway.plan.stubs import DATE, INTEGER, TEXT, Document, StubSummary, kind_of
 
 _REPEATABLE = frozenset({
     "find", "filter", "sort", "projection", "skip", "limit", "batchSize", "singleBatch", "hint", "comment", "maxTimeMS",
@@ -23,14 +23,14 @@ _REPEATABLE = frozenset({
 
 
 @dataclass(frozen=True, slots=True)
-class Page:
+class LimitedFind:
     """A find that is sorted by time and has a limit. `direction` is 1 or -1, as in its sort.
 
     `is_single`: it leaves no cursor open, and can be tried as it is.
     """
 
     namespace: str
-    summary: Summary
+    summary: StubSummary
     direction: int
     limit: int
     is_single: bool
@@ -49,7 +49,7 @@ class Page:
         return reach
 
 
-def page_of(command: Document, catalog: Catalog) -> Page | None:
+def page_of(command: Document, catalog: StubCatalog) -> LimitedFind | None:
     """Recognise such a find."""
     namespace = f"{command.get('$db')}.{command.get('find')}"
     summary, sort, limit = catalog.summaries.get(namespace), command.get("sort"), command.get("limit", 0)
@@ -64,4 +64,4 @@ def page_of(command: Document, catalog: Catalog) -> Page | None:
         return None  # the batch size, 101 by default, may be the real limit
     if not isinstance(sort, dict) or next(iter(sort), None) != summary.time or sort[summary.time] not in (1, -1):
         return None
-    return Page(namespace, summary, int(sort[summary.time]), limit, command.get("singleBatch") is True)
+    return LimitedFind(namespace, summary, int(sort[summary.time]), limit, command.get("singleBatch") is True)

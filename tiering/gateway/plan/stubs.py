@@ -1,7 +1,7 @@
 """What a stub records about its documents, so that a filter can be ruled out without reading them.
 
 A stub has the `_id`s, the range of the time field, and a hash (*token*) of each value of some other fields. The
-`Summary` of all stubs of a collection is small enough to be kept in memory.
+`StubSummary` of all stubs of a collection is small enough to be kept in memory.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _KEY_LENGTH_MAX, _VALUES_MAX = 256, 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class StubSummary:
     """What holds for all trimmed documents of a collection.
 
     Attributes:
@@ -40,8 +40,8 @@ class Summary:
     times: Extents
     ids: Extents
 
-    def __or__(self, other: Summary) -> Summary:
-        return Summary(
+    def __or__(self, other: StubSummary) -> StubSummary:
+        return StubSummary(
             self.time if self.time == other.time else "",
             [field for field in self.fields if field in other.fields],
             _extents(value for one in (self, other) for ends in one.times.values() for value in ends),
@@ -106,9 +106,9 @@ def hashable_values(document: Document, time: str, fields: Iterable[str]) -> lis
     return found if len(found) <= _VALUES_MAX else None
 
 
-def summarise(ids: Iterable[Any], times: Iterable[Any], time: str, fields: Sequence[str]) -> Summary:
+def summarise(ids: Iterable[Any], times: Iterable[Any], time: str, fields: Sequence[str]) -> StubSummary:
     """Return the summary of one stub."""
-    return Summary(time, fields, _extents(times), _extents(ids))
+    return StubSummary(time, fields, _extents(times), _extents(ids))
 
 
 def _values_at(value: Any, path: Sequence[str]) -> Iterator[Any]:

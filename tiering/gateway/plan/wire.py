@@ -24,7 +24,7 @@ class Malformed(ValueError):
     """The bytes are not a message that the gateway can read."""
 
 
-class Message(NamedTuple):
+class WireMessage(NamedTuple):
     """A message in its parts.
 
     Attributes:
@@ -57,7 +57,7 @@ def has_more_to_come(data: bytes) -> bool:
     return bool(opcode == OP_MSG and flags & MORE_TO_COME)
 
 
-def parse(data: bytes) -> Message:
+def parse(data: bytes) -> WireMessage:
     """Split a whole message. The checksum, if any, is left for the server to verify. Raises Malformed."""
     if length_of(data) != len(data):
         raise Malformed("the message differs in length from its header")
@@ -65,7 +65,7 @@ def parse(data: bytes) -> Message:
     if opcode == OP_MSG:
         if flags & _UNKNOWN_REQUIRED_FLAGS:
             raise Malformed("the message has an unknown required flag")
-        return Message(
+        return WireMessage(
             request_id, response_to, opcode, flags, b"", *_sections(data, len(data) - 4 * (flags & CHECKSUM))
         )
     if opcode == OP_QUERY:
@@ -78,10 +78,10 @@ def parse(data: bytes) -> Message:
     else:
         raise Malformed("compression was not negotiated" if opcode == OP_COMPRESSED else f"unsupported opcode {opcode}")
     body = data[at : _end(data, at, len(data))]
-    return Message(request_id, response_to, opcode, flags, data[HEADER_BYTES:at], body, {})
+    return WireMessage(request_id, response_to, opcode, flags, data[HEADER_BYTES:at], body, {})
 
 
-def build(message: Message) -> bytes:
+def build(message: WireMessage) -> bytes:
     """Serialise a message, without a checksum."""
     flags, parts = message.flags, [message.preamble, message.body]
     if message.opcode == OP_MSG:
@@ -95,7 +95,7 @@ def build(message: Message) -> bytes:
 
 def op_msg(body: bytes, response_to: int = 0) -> bytes:
     """Build a request or reply of the gateway's own."""
-    return build(Message(0, response_to, OP_MSG, 0, b"", body, {}))
+    return build(WireMessage(0, response_to, OP_MSG, 0, b"", body, {}))
 
 
 def _sections(data: bytes, end: int) -> tuple[bytes, dict[str, bytes]]:

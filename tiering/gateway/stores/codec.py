@@ -52,7 +52,7 @@ def split(documents: bytes) -> Iterator[bytes]:
         at = end
 
 
-def command_of(message: wire.Message) -> Document:
+def command_of(message: wire.WireMessage) -> Document:
     """Return the command of a request; an empty one, which reaches everything, if the server could read it differently.
 
     Raises:
@@ -64,10 +64,10 @@ def command_of(message: wire.Message) -> Document:
         return {}
     if any(name in command or "." in name for name in message.sequences):
         return {}
-    return command | {name: _Sequence(documents) for name, documents in message.sequences.items()}
+    return command | {name: _DocumentSequence(documents) for name, documents in message.sequences.items()}
 
 
-def edited(message: wire.Message, *, without: Iterable[str] = (), **added: Any) -> bytes:
+def edited(message: wire.WireMessage, *, without: Iterable[str] = (), **added: Any) -> bytes:
     """Serialise a message with other fields in its body. Raises Malformed."""
     try:
         fields = edit.split(message.body) | edit.split(bson.encode(added))
@@ -79,7 +79,7 @@ def edited(message: wire.Message, *, without: Iterable[str] = (), **added: Any) 
 
 
 @dataclass(frozen=True, slots=True)
-class _Sequence:
+class _DocumentSequence:
     """The documents of a bulk write, which are decoded only if their collection has stubs."""
 
     documents: bytes

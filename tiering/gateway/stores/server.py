@@ -19,7 +19,7 @@ from pymongo.uri_parser import parse_uri
 from tiering import errors
 from tiering.gateway.plan.stubs import Document
 from tiering.gateway.stores import codec
-from tiering.policy.gateway import Window
+from tiering.policy.gateway import HotWindow
 from tiering.stores.mongo.client import LazyClient
 from tiering.stores.mongo.errors import DUPLICATE_KEY, mapped
 from tiering.stores.mongo.remove import raw
@@ -34,7 +34,7 @@ _COMPARED_AT_ONCE, _IDS_AT_ONCE = 25, 1000
 _NOT_SUPPORTED_ON_VIEW = 166
 
 
-class Server:
+class UpstreamServer:
     """The gateway's own connections, which log in with TIERING_PLATFORM_URL. Thread-safe.
 
     Raises:
@@ -146,7 +146,7 @@ class Server:
         with mapped("count", namespace):
             return self._collection(namespace).estimated_document_count()
 
-    def older(self, window: Window, before: datetime) -> Iterator[dict[str, Any]]:
+    def older(self, window: HotWindow, before: datetime) -> Iterator[dict[str, Any]]:
         """Yield `_id`, `series` and `size` of the documents before a day, series by series, newest first."""
         text = {"$lt": before.date().isoformat(), "$regex": r"^\d{4}-\d\d-\d\d"}
         series = {"values": [f"${field}" for field in window.series], "type": {"$type": f"${window.time}"}}

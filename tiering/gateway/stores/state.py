@@ -23,7 +23,7 @@ from pymongo.collection import Collection
 
 from tiering.gateway.plan.commands import STATE_DATABASE
 from tiering.gateway.plan.stubs import Document
-from tiering.gateway.stores.server import Server
+from tiering.gateway.stores.server import UpstreamServer
 from tiering.stores.mongo.errors import mapped
 
 PROPOSED, TRIMMING, TRIMMED, RECALLED = "proposed", "trimming", "trimmed", "recalled"
@@ -41,10 +41,10 @@ def among(stubs: Sequence[Stub]) -> dict[str, Any]:
     return {"_id": {"$in": [stub["_id"] for stub in stubs]}}
 
 
-class State:
+class GatewayState:
     """The collection `stubs`, and the single document of the collection `gateway`."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: UpstreamServer) -> None:
         self._server = server
 
     def install(self) -> None:

@@ -26,10 +26,10 @@ from tiering.ingest.files.inference import infer_reader
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation, are_exact
 from tiering.ingest.files.plan.zones import require_zone
-from tiering.ingest.files.reading import TableReader, Target
+from tiering.ingest.files.reading import LoadTarget, TableReader
 from tiering.ingest.files.sheet import abbreviate
 from tiering.ingest.files.staging import DryRun, has_late_rows, load_staged, make_units
-from tiering.ingest.files.validate import Summary, validate
+from tiering.ingest.files.validate import ValidationSummary, validate
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset
@@ -78,11 +78,11 @@ class LoadedFile(Loaded):
 
 
 @dataclass(frozen=True, slots=True)
-class Prepared:
+class ValidatedTable:
     """A validated table. `stamp` is the size and modification time of its file when it was validated."""
 
     reader: TableReader
-    summary: Summary
+    summary: ValidationSummary
     stamp: tuple[int, int]
 
 
@@ -102,7 +102,7 @@ def load_file(
     return load(stores, ready, on_conflict)
 
 
-def target_of(stores: Stores, dataset_name: str) -> Target:
+def target_of(stores: Stores, dataset_name: str) -> LoadTarget:
     """Describe the columns and quality rules of a dataset. Raises NotFound if it is unknown or not installed."""
     dataset = dataset_named(stores, dataset_name)
     if dataset.parent:
@@ -112,19 +112,19 @@ def target_of(stores: Stores, dataset_name: str) -> Target:
     with stores.hot.transaction("describe", dataset.name) as connection:
         described = tables.described_columns(connection, tables.hot_parent(dataset))
     with suppress(errors.PolicyError):  # a broken suite stops moves, not loads
-        return Target(dataset.name, dataset.time_column, described, load_suite(dataset).expectations)
-    return Target(dataset.name, dataset.time_column, described)
+        return LoadTarget(dataset.name, dataset.time_column, described, load_suite(dataset).expectations)
+    return LoadTarget(dataset.name, dataset.time_column, described)
 
 
 def prepare(
     path: Path,
-    target: Target,
+    target: LoadTarget,
     options: ColumnOptions,
     notation: Notation,
     *,
     encoding: str = "",
     progress: Progress = silent,
-) -> list[Prepared]:
+) -> list[ValidatedTable]:
     """Parse and validate a file without writing. Return its tables; an archive or workbook can have several.
 
     Whatever `options`, `notation` and `encoding` leave unset is inferred from the file.
@@ -138,20 +138,20 @@ def prepare(
     for sheet in open_sheets(path, encoding):
         reader = infer_reader(sheet, target, options, notation)
         summary = validate(reader, progress)
-        ready.append(Prepared(replace(reader, sheet=replace(sheet, head=())), summary, stamp))
+        ready.append(ValidatedTable(replace(reader, sheet=replace(sheet, head=())), summary, stamp))
     _refuse_changed(path, stamp)
     return ready
 
 
 def prepare_all(
     paths: Sequence[Path],
-    target: Target,
+    target: LoadTarget,
     options: ColumnOptions,
     notation: Notation,
     *,
     encoding: str = "",
     progress: Callable[[int, str], None] = lambda _rows, _name: None,
-) -> list[list[Prepared]]:
+) -> list[list[ValidatedTable]]:
     """Validate several files like `prepare`. `progress` also receives the file name.
 
     Raises:
@@ -175,13 +175,13 @@ def prepare_all(
     return ready
 
 
-def count_units(stores: Stores, ready: Sequence[Prepared]) -> int:
+def count_units(stores: Stores, ready: Sequence[ValidatedTable]) -> int:
     """Count the units, and therefore partitions, that the rows of these tables belong to."""
     dataset = dataset_named(stores, ready[0].reader.target.name)
     return len({unit_of(instant, dataset.unit) for instant in rows_by_hour(ready)})
 
 
-def rows_by_hour(ready: Sequence[Prepared]) -> dict[datetime, int]:
+def rows_by_hour(ready: Sequence[ValidatedTable]) -> dict[datetime, int]:
     """Count the rows of these tables by hour, leaving out a table with times that only PostgreSQL can parse."""
     counts = Counter[int]()
     for table in ready:
@@ -192,7 +192,7 @@ def rows_by_hour(ready: Sequence[Prepared]) -> dict[datetime, int]:
 
 def load(
     stores: Stores,
-    ready: Sequence[Prepared],
+    ready: Sequence[ValidatedTable],
     on_conflict: str = "refuse",
     progress: Progress = silent,
     on_partition: Callable[[str], None] = lambda _: None,
@@ -234,7 +234,7 @@ def load(
     return loaded
 
 
-def with_range(loaded: Loaded, ready: Sequence[Prepared]) -> LoadedFile:
+def with_range(loaded: Loaded, ready: Sequence[ValidatedTable]) -> LoadedFile:
     """Add the time range of a file's tables to the counts of its load. Without rows, the range is empty."""
     if any(one.summary.hours is None for one in ready):
         return LoadedFile(**asdict(loaded))
@@ -244,7 +244,7 @@ def with_range(loaded: Loaded, ready: Sequence[Prepared]) -> LoadedFile:
     return LoadedFile(**asdict(loaded), begin=begin, end=end)
 
 
-def rehearse(stores: Stores, ready: Sequence[Prepared], on_conflict: str) -> tuple[Loaded, list[str]]:
+def rehearse(stores: Stores, ready: Sequence[ValidatedTable], on_conflict: str) -> tuple[Loaded, list[str]]:
     """Return what `load` would count for these tables, one after the other, and notes. Raises as `load` would."""
     dataset = dataset_named(stores, ready[0].reader.target.name)
     total, dry_run = Loaded(dataset.name), DryRun(is_shared=len(ready) > 1)
@@ -272,7 +272,7 @@ def _refuse_changed(path: Path, stamp: tuple[int, int]) -> None:
         raise errors.SchemaMismatch("load", path.name, "the file changed while being read", hint)
 
 
-def _hours(summary: Summary) -> dict[datetime, int]:
+def _hours(summary: ValidationSummary) -> dict[datetime, int]:
     return _instants({} if summary.hours is None else dict(summary.hours.tolist()))
 
 
@@ -283,7 +283,7 @@ def _instants(hours: Mapping[int, int]) -> dict[datetime, int]:
 
 
 def _load_directly(
-    stores: Stores, connection: Connection, dataset: Dataset, ready: Prepared, subject: str, progress: Progress
+    stores: Stores, connection: Connection, dataset: Dataset, ready: ValidatedTable, subject: str, progress: Progress
 ) -> int | None:
     """Copy the rows directly into the hot table. Return None if they need `load_staged`."""
     summary, inputs = ready.summary, ready.reader.matched.inputs

@@ -8,7 +8,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.access.invalidation import KEY_INPUTS
-from tiering.ingest.cached import Changed, primary_key
+from tiering.ingest.cached import ChangedKeys, primary_key
 from tiering.ingest.files.feed import copy_in
 from tiering.ingest.files.reading import TableReader
 from tiering.stores.postgres import partitions as tables
@@ -17,7 +17,7 @@ from tiering.stores.postgres.connection import execute_format, fetch, identifier
 _TABLE = "pg_temp.changed_rows"
 
 
-def note_rows(connection: Connection, changed: Changed, readers: Sequence[TableReader], row_count: int) -> None:
+def note_rows(connection: Connection, changed: ChangedKeys, readers: Sequence[TableReader], row_count: int) -> None:
     """Note the `row_count` rows of a file's tables, which the open transaction has loaded."""
     hot = changed.dataset.hot_table
     key = primary_key(connection, hot)

@@ -13,7 +13,7 @@ from psycopg2.extensions import connection as Connection
 from pyarrow import csv
 
 from tiering import errors
-from tiering.ingest.files.plan.values import Problems
+from tiering.ingest.files.plan.values import ParseProblems
 from tiering.ingest.files.reading import TableReader
 from tiering.stores.postgres.connection import execute, mapped, names
 
@@ -75,7 +75,7 @@ def _try_copy(
 
 def _copy(connection: Connection, table: Any, columns: Sequence[str], source: Pieces) -> int:
     statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT csv)").format(table, names(columns))
-    feed: Any = _Feed(source)
+    feed: Any = _CopyFeed(source)
     with closing(source), connection.cursor() as cursor:
         try:
             cursor.copy_expert(statement, feed, READ_BYTES)
@@ -86,7 +86,7 @@ def _copy(connection: Connection, table: Any, columns: Sequence[str], source: Pi
         return int(cursor.rowcount)
 
 
-class _Feed:
+class _CopyFeed:
     """A file-like object for the driver."""
 
     def __init__(self, pieces: Iterator[bytes]) -> None:
@@ -116,7 +116,7 @@ def _ahead(pieces: Iterator[bytes]) -> Pieces:
 
 
 def _as_csv(reader: TableReader, columns: Sequence[str], progress: Progress) -> Iterator[bytes]:
-    for batch in reader.batches(Problems()):
+    for batch in reader.batches(ParseProblems()):
         buffer = pa.BufferOutputStream()
         csv.write_csv(batch.select(columns), buffer, csv.WriteOptions(include_header=False, quoting_style="needed"))
         yield buffer.getvalue().to_pybytes()

@@ -105,11 +105,11 @@ def open_decompressed(path: Path) -> Any:
     if compression is None:
         return stream
     return pa.PythonFile(
-        _Decompressed(pa.CompressedInputStream(stream, compression), path.name, path.stat().st_size), "r"
+        _DecompressedStream(pa.CompressedInputStream(stream, compression), path.name, path.stat().st_size), "r"
     )
 
 
-class _Decompressed:
+class _DecompressedStream:
     """A decompressing stream that fails once it exceeds the expansion limits."""
 
     def __init__(self, stream: Any, name: str, size_bytes: int) -> None:

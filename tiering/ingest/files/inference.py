@@ -19,19 +19,19 @@ import pyarrow.compute as pc
 from tiering import errors
 from tiering.ingest.files.columnar import as_text
 from tiering.ingest.files.plan import clocks, dates, numbers, timeframes, times, values
-from tiering.ingest.files.plan.columns import ColumnOptions, Input, match
-from tiering.ingest.files.plan.layout import Layout, find_table
+from tiering.ingest.files.plan.columns import ColumnInput, ColumnOptions, match
+from tiering.ingest.files.plan.layout import SheetLayout, find_table
 from tiering.ingest.files.plan.names import ParseError, coded_name
-from tiering.ingest.files.reading import TableReader, Target, without_comments
+from tiering.ingest.files.reading import LoadTarget, TableReader, without_comments
 from tiering.ingest.files.scaling import with_units
 from tiering.ingest.files.sheet import HEAD_ROWS, Batch, Sheet, batches_of
 
 SAMPLE_ROWS = 2_000
 
-Evidence = TypeVar("Evidence", dates.Evidence, numbers.Evidence)
+Evidence = TypeVar("Evidence", dates.DateOrderEvidence, numbers.DecimalEvidence)
 
 
-def infer_reader(sheet: Sheet, target: Target, options: ColumnOptions, notation: values.Notation) -> TableReader:
+def infer_reader(sheet: Sheet, target: LoadTarget, options: ColumnOptions, notation: values.Notation) -> TableReader:
     """Return a reader for a table.
 
     Raises:
@@ -71,7 +71,7 @@ def _refusing(reader: TableReader, prefix: str, remedy: str = "") -> Iterator[No
         raise errors.SchemaMismatch("load", reader.sheet.name, f"{prefix}{exc}", hint) from None
 
 
-def _sample(sheet: Sheet, layout: Layout) -> Batch | None:
+def _sample(sheet: Sheet, layout: SheetLayout) -> Batch | None:
     """Return the first rows, from the sheet's cached head if possible."""
     width = len(layout.header)
     head = enumerate(sheet.head[layout.skipped :], layout.skipped + 1)
@@ -91,7 +91,9 @@ def _first_rows(sheet: Sheet, batch: Any) -> list[tuple[str, ...]]:
     return list(zip(*columns, strict=True))
 
 
-def _collect(evidence: Evidence, reader: TableReader, inputs: Sequence[Input], batches: Iterable[Batch]) -> Evidence:
+def _collect(
+    evidence: Evidence, reader: TableReader, inputs: Sequence[ColumnInput], batches: Iterable[Batch]
+) -> Evidence:
     for _, batch in batches:
         for one in inputs:
             some = _with_each_value(batch, one.positions) if len(one.positions) > 1 else batch
@@ -109,7 +111,7 @@ def _with_each_value(batch: Any, positions: Sequence[int]) -> Any:
 
 def _decimal(reader: TableReader, sample: Batch) -> str:
     inputs = [one for one in reader.matched.inputs if one.positions and values.is_number(one.pg_type)]
-    evidence = numbers.Evidence()
+    evidence = numbers.DecimalEvidence()
     with suppress(ParseError):  # the rest of the file may resolve it
         return _collect(evidence, reader, inputs, [sample]).choose(reader.sheet.separator)
     with _refusing(reader, "", "Use --decimal point or --decimal comma"):
@@ -126,7 +128,7 @@ def _has_float32(reader: TableReader, sample: Batch) -> bool:
 
 
 def _timeframes(reader: TableReader, batch: Batch) -> Any:
-    return reader.names(*batch, values.Problems())[0].get("timeframe")
+    return reader.names(*batch, values.ParseProblems())[0].get("timeframe")
 
 
 def _spellings(reader: TableReader, sample: Batch) -> list[str]:
@@ -152,7 +154,7 @@ def _bar_seconds(reader: TableReader, sample: Batch) -> tuple[tuple[str, int], .
     return tuple(found)
 
 
-def _local_times(reader: TableReader, one: Input, timeframe: str, batch: Batch) -> list[datetime]:
+def _local_times(reader: TableReader, one: ColumnInput, timeframe: str, batch: Batch) -> list[datetime]:
     """Return the distinct times of a timeframe's rows, sorted. The order of day and month may be wrong."""
     texts = reader.texts(one, batch[1]).filter(pc.equal(_timeframes(reader, batch), timeframe)).drop_null().unique()
     read = (next(filter(None, (dates.try_timestamp(t, o) for o in dates.ORDERS)), None) for t in texts.to_pylist())
@@ -171,7 +173,7 @@ def _with_dates(reader: TableReader, sample: Batch) -> TableReader:
     ]
     short: dict[str, set[str]] = {}
     for one in (one for one in reader.matched.inputs if one.pg_type in times.TYPES):
-        evidence = _collect(dates.Evidence(), reader, [one], [sample])
+        evidence = _collect(dates.DateOrderEvidence(), reader, [one], [sample])
         if one.positions and _needs_all_rows(evidence, given):
             evidence = _collect(evidence, reader, [one], reader.rows())
         with _refusing(reader, f"{one.column}: ", "Use --date-order dmy, mdy or ymd"):
@@ -198,7 +200,7 @@ def _with_dates(reader: TableReader, sample: Batch) -> TableReader:
     return reader
 
 
-def _needs_all_rows(evidence: dates.Evidence, given: values.Notation) -> bool:
+def _needs_all_rows(evidence: dates.DateOrderEvidence, given: values.Notation) -> bool:
     is_open = evidence.is_ambiguous and not given.order, evidence.short and not given.first_year
     return any(is_open) or bool(evidence.clock_numbers and not given.clock_digits)
 
@@ -210,7 +212,7 @@ def _record_zone(reader: TableReader, sample: Batch) -> None:
         return
     texts = reader.texts(one, sample[1])
     findings: dict[str, None] = {}
-    for bars, mask in reader.names(*sample, values.Problems())[1]:
+    for bars, mask in reader.names(*sample, values.ParseProblems())[1]:
         for text in (texts if mask is None else texts.filter(mask)).drop_null().unique().to_pylist():
             with suppress(ValueError, OverflowError):
                 parsed = times.parse(text, reader.notation)

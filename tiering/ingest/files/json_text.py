@@ -96,7 +96,7 @@ class JsonText:
         return True
 
 
-class _Number(str):
+class _JsonNumber(str):
     """A JSON number as it was written, so that no digit is lost."""
 
     __slots__ = ()
@@ -110,7 +110,7 @@ def json_sheet(path: Path, name: str, opened: Callable[[], Any], start: str, cod
     """
     is_line_of_values = re.match(r"\[\s*[^\s\[\]{]", start) is not None
     is_grid = is_line_of_values or re.match(r"\[\s*\[", start) is not None
-    decoder = json.JSONDecoder(parse_float=_Number, parse_int=_Number, parse_constant=_Number)
+    decoder = json.JSONDecoder(parse_float=_JsonNumber, parse_int=_JsonNumber, parse_constant=_JsonNumber)
 
     def rows() -> Iterator[tuple[int, Any]]:
         with mapped(path), opened() as stream:
@@ -161,4 +161,4 @@ def _dumped(value: Any) -> str:
         return "{" + ", ".join([f"{_dumped(key)}: {_dumped(one)}" for key, one in value.items()]) + "}"
     if isinstance(value, list):
         return f"[{', '.join(map(_dumped, value))}]"
-    return value if isinstance(value, _Number) else json.dumps(value, ensure_ascii=False)
+    return value if isinstance(value, _JsonNumber) else json.dumps(value, ensure_ascii=False)

@@ -13,7 +13,15 @@ import numpy as np
 import pyarrow as pa
 
 from tiering.ingest.files.plan import times, values
-from tiering.ingest.files.plan.bar_units import IN_DOUBT, SHARES, Bar, Batches, decide_batches, source_of, units_of
+from tiering.ingest.files.plan.bar_units import (
+    IN_DOUBT,
+    SHARES,
+    BarSample,
+    Batches,
+    decide_batches,
+    source_of,
+    units_of,
+)
 from tiering.ingest.files.reading import RowUnits, TableReader
 
 NAMES, NUMBERS = ("symbol", "market", "source", "timeframe"), ("low", "high", "volume", "amount")
@@ -34,7 +42,9 @@ def with_row_units(reader: TableReader) -> TableReader:
     return replace(reader, row_units=partial(_row_units, reader, batches))
 
 
-def _row_units(reader: TableReader, batches: Batches, lines: Any, batch: Any, problems: values.Problems) -> RowUnits:
+def _row_units(
+    reader: TableReader, batches: Batches, lines: Any, batch: Any, problems: values.ParseProblems
+) -> RowUnits:
     found, sources = [], []
     for line, bar in zip(lines.to_pylist(), _bars(reader, lines, batch), strict=True):
         units = units_of(bar, batches) if bar else SHARES
@@ -46,9 +56,9 @@ def _row_units(reader: TableReader, batches: Batches, lines: Any, batch: Any, pr
     return RowUnits(factors, pa.array(sources, pa.string()))
 
 
-def _bars(reader: TableReader, lines: Any, batch: Any) -> Iterator[Bar | None]:
+def _bars(reader: TableReader, lines: Any, batch: Any) -> Iterator[BarSample | None]:
     """Yield each row as a bar, or None if it is invalid, which validation reports."""
-    inputs, unused = {one.column: one for one in reader.matched.inputs}, values.Problems()
+    inputs, unused = {one.column: one for one in reader.matched.inputs}, values.ParseProblems()
     names, groups = reader.names(lines, batch, unused)
     texts = reader.texts(inputs["ts"], batch)
     days = times.read_times(texts, lines, "ts", inputs["ts"].pg_type, groups[0][0], reader.notation, unused)
@@ -59,7 +69,7 @@ def _bars(reader: TableReader, lines: Any, batch: Any) -> Iterator[Bar | None]:
     for symbol, market, vendor, period, day, at, *rest in zip(*(c.to_pylist() for c in columns), *numbers, strict=True):
         bar = None
         with suppress(ValueError):
-            bar = Bar(symbol, market, vendor, period, date.fromisoformat(str(day)[:10]), _instant(at), *rest)
+            bar = BarSample(symbol, market, vendor, period, date.fromisoformat(str(day)[:10]), _instant(at), *rest)
         yield bar if symbol and market and vendor and period else None
 
 

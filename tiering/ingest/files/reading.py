@@ -19,8 +19,8 @@ import pyarrow.compute as pc
 from tiering import errors
 from tiering.ingest.files.columnar import as_text
 from tiering.ingest.files.plan import clocks, times, values
-from tiering.ingest.files.plan.columns import Described, Input, Matched
-from tiering.ingest.files.plan.layout import Layout, is_comment
+from tiering.ingest.files.plan.columns import ColumnInput, ColumnMapping, Described
+from tiering.ingest.files.plan.layout import SheetLayout, is_comment
 from tiering.ingest.files.plan.names import ParseError
 from tiering.ingest.files.sheet import Batch, Sheet
 from tiering.policy.suites import Expectation
@@ -33,7 +33,7 @@ _HAS_DATE = r"^\W*(\d{4}[-/.年]\d{1,2}[-/.月]|\d{1,2}[-/.]\w{1,3}[-/.]\d{2,4}[
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class LoadTarget:
     """The destination of a load: a dataset's columns, and the expectations of its suite."""
 
     name: str
@@ -66,34 +66,34 @@ class TableReader:
     """
 
     sheet: Sheet
-    target: Target
-    layout: Layout
-    matched: Matched
+    target: LoadTarget
+    layout: SheetLayout
+    matched: ColumnMapping
     notation: values.Notation
     inferred: dict[str, str] = field(default_factory=dict)
     passes: dict[str, Mapping[int, bool]] = field(default_factory=dict)
-    row_units: Callable[[Any, Any, values.Problems], RowUnits] | None = None
+    row_units: Callable[[Any, Any, values.ParseProblems], RowUnits] | None = None
 
-    def batches(self, problems: values.Problems) -> Iterator[pa.RecordBatch]:
+    def batches(self, problems: values.ParseProblems) -> Iterator[pa.RecordBatch]:
         """Yield batches of text in PostgreSQL's input syntax, with line numbers. Errors go to `problems`."""
         for lines, batch in self.rows(problems):
             yield self.read(lines, batch, problems)
 
-    def rows(self, problems: values.Problems | None = None) -> Iterator[Batch]:
+    def rows(self, problems: values.ParseProblems | None = None) -> Iterator[Batch]:
         """Yield batches of raw rows, without blank rows and trailing comments."""
         batches = self.sheet.batches(self.layout.skipped, len(self.layout.header))
         if self.sheet.is_grid:
             used = [position for one in self.matched.inputs for position in one.positions]
             return without_comments(self.sheet.name, batches, used)
         time = self.matched.of(self.target.time_column)
-        return _without_empty(batches, problems or values.Problems()) if time and time.positions else batches
+        return _without_empty(batches, problems or values.ParseProblems()) if time and time.positions else batches
 
     def describe_columns(self) -> list[tuple[str, str, str]]:
         """List the name and origin of each column, and its constant value or what was inferred about it."""
         read = {one.column: one.constant or "" for one in self.matched.inputs if not one.positions} | self.inferred
         return [(one.column, one.origin, read.get(one.column, "")) for one in self.matched.inputs]
 
-    def texts(self, one: Input, batch: Any) -> Any:
+    def texts(self, one: ColumnInput, batch: Any) -> Any:
         """Return the text of a dataset column in a batch of raw rows."""
         if not one.positions:
             return pa.repeat(pa.scalar(one.constant, pa.string()), batch.num_rows)
@@ -105,14 +105,14 @@ class TableReader:
             raise errors.SchemaMismatch("load", self.sheet.name, f"column {one.origin}: {exc}", hint) from None
         return texts[0] if len(texts) == 1 else _joined(*texts)
 
-    def floats(self, one: Input, lines: Any, batch: Any) -> Any:
+    def floats(self, one: ColumnInput, lines: Any, batch: Any) -> Any:
         """Return the numbers of a dataset column in a batch of raw rows, without any multiplier."""
         texts = self.texts(one, batch)
         return values.floats(
-            values.read_numbers(texts, lines, one.column, "numeric", self.notation, 1, values.Problems())
+            values.read_numbers(texts, lines, one.column, "numeric", self.notation, 1, values.ParseProblems())
         )
 
-    def names(self, lines: Any, batch: Any, problems: values.Problems) -> tuple[dict[str, Any], list[Any]]:
+    def names(self, lines: Any, batch: Any, problems: values.ParseProblems) -> tuple[dict[str, Any], list[Any]]:
         """Read the columns that identify a series of bars. Also return the rows' groups, as `times.by_bars` does."""
         is_bars = any(name == "timeframe" for name, _, _ in self.target.table)
         done = {
@@ -124,13 +124,13 @@ class TableReader:
         groups = list(times.by_bars(done.get("market", empty), done.get("timeframe", empty), self.notation))
         if is_bars and (symbol := self.matched.of("symbol")):
 
-            def read(bars: times.Bars, texts: Any, lines: Any) -> Any:
+            def read(bars: times.BarGroup, texts: Any, lines: Any) -> Any:
                 return values.read_names(texts, lines, "symbol", bars.market, problems)
 
             done["symbol"] = _by_group(read, self.texts(symbol, batch), lines, groups)
         return done, groups
 
-    def read(self, lines: Any, batch: Any, problems: values.Problems) -> pa.RecordBatch:
+    def read(self, lines: Any, batch: Any, problems: values.ParseProblems) -> pa.RecordBatch:
         """Convert one batch of raw rows."""
         done, groups = self.names(lines, batch, problems)
         units = self.row_units(lines, batch, problems) if self.row_units else None
@@ -153,11 +153,15 @@ class TableReader:
         columns = [one.column for one in self.matched.inputs]
         return pa.RecordBatch.from_arrays([lines, *(done[name] for name in columns)], names=[LINE, *columns])
 
-    def _numbers(self, one: Input, problems: values.Problems, factor: int | Decimal, texts: Any, lines: Any) -> Any:
+    def _numbers(
+        self, one: ColumnInput, problems: values.ParseProblems, factor: int | Decimal, texts: Any, lines: Any
+    ) -> Any:
         notation = self.notation if one.positions else replace(self.notation, decimal=".")
         return values.read_numbers(texts, lines, one.column, one.pg_type, notation, factor, problems)
 
-    def _times(self, one: Input, problems: values.Problems, bars: times.Bars, texts: Any, lines: Any) -> Any:
+    def _times(
+        self, one: ColumnInput, problems: values.ParseProblems, bars: times.BarGroup, texts: Any, lines: Any
+    ) -> Any:
         read = times.read_times(texts, lines, one.column, one.pg_type, bars, self.notation, problems)
         if one.pg_type != times.ZONED or bars.has_days:
             return read
@@ -169,7 +173,7 @@ class TableReader:
 
         return times.to_utc(read, lines, one.column, times.zone_of(bars.market, self.notation), passes, problems)
 
-    def _passes(self, one: Input) -> dict[int, bool]:
+    def _passes(self, one: ColumnInput) -> dict[int, bool]:
         """Read the whole table, and map each line of a repeated hour to whether it is of the second pass."""
         found: dict[int, bool] = {}
         for (timeframe, *_), rows in self._near_changes(one).items():
@@ -185,12 +189,12 @@ class TableReader:
                 found |= zip(repeated, flags or (), strict=False)
         return found
 
-    def _near_changes(self, one: Input) -> dict[tuple[Any, ...], list[tuple[int, int, int]]]:
+    def _near_changes(self, one: ColumnInput) -> dict[tuple[Any, ...], list[tuple[int, int, int]]]:
         """Collect the line, local time and shift of the rows around repeated hours, by timeframe and series."""
         series: dict[tuple[Any, ...], list[tuple[int, int, int]]] = {}
         keys = [key for key in self.matched.inputs if key.pg_type == "text" and key.column in self.target.required]
         for lines, batch in self.rows():
-            names, groups = self.names(lines, batch, unused := values.Problems())
+            names, groups = self.names(lines, batch, unused := values.ParseProblems())
             columns = [names.get("timeframe", pa.nulls(len(lines)))]
             columns += [names[key.column] if key.column in names else self.texts(key, batch) for key in keys]
             for bars, mask in (group for group in groups if not group[0].has_days):
@@ -227,7 +231,7 @@ def _joined(days: Any, clock: Any) -> Any:
     return pc.if_else(pc.match_substring_regex(clock, _HAS_DATE), clock, pc.binary_join_element_wise(days, clock, " "))
 
 
-def _without_empty(batches: Iterable[Batch], problems: values.Problems) -> Iterator[Batch]:
+def _without_empty(batches: Iterable[Batch], problems: values.ParseProblems) -> Iterator[Batch]:
     """Skip and record the rows in which every value is NULL."""
     for lines, batch in batches:
         if all(column.null_count for column in batch.columns):

@@ -9,7 +9,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.ingest.files.plan import units, values
-from tiering.ingest.files.plan.columns import Input
+from tiering.ingest.files.plan.columns import ColumnInput
 from tiering.ingest.files.plan.names import ParseError
 from tiering.ingest.files.plan.sources import PRICES
 from tiering.ingest.files.platform_bars import has_row_units, with_row_units
@@ -39,7 +39,7 @@ class _Scales:
             one.column: one for one in reader.matched.inputs if one.positions and values.is_number(one.pg_type)
         }
         self.factors: dict[str, int | Decimal] = {one.column: one.factor for one in reader.matched.inputs if one.factor}
-        names = reader.names(lines, batch, values.Problems())[0]
+        names = reader.names(lines, batch, values.ParseProblems())[0]
         markets, symbols = (
             names[n].drop_null().unique().to_pylist() if n in names else [] for n in ("market", "symbol")
         )
@@ -130,7 +130,7 @@ class _Scales:
     def _floats(self, column: str) -> Any:
         return self._reader.floats(self._numbers[column], self._lines, self._batch) * float(self.factors.get(column, 1))
 
-    def _name(self, one: Input) -> str:
+    def _name(self, one: ColumnInput) -> str:
         return self._reader.layout.header[one.positions[0]]
 
     def _refusal(self, cause: str, columns: Sequence[str], advice: str = "") -> errors.SchemaMismatch:

@@ -13,7 +13,7 @@ from tiering.ingest.files.plan import values
 from tiering.ingest.files.reading import LINE, TableReader
 from tiering.ingest.files.sheet import bad_rows
 from tiering.lifecycle.checkpoints.in_arrow import unexpected_rows, union
-from tiering.lifecycle.checkpoints.plan import Check, compile_expectation
+from tiering.lifecycle.checkpoints.plan import CompiledCheck, compile_expectation
 from tiering.model import Column, Kind
 from tiering.model.text import plural
 
@@ -22,7 +22,7 @@ LINES_SHOWN = 5
 
 
 @dataclass(slots=True)
-class Summary:
+class ValidationSummary:
     """The result of validating a table.
 
     Attributes:
@@ -42,9 +42,9 @@ class Summary:
     remarks: list[str] = field(default_factory=list)
 
 
-def validate(reader: TableReader, progress: Any) -> Summary:
+def validate(reader: TableReader, progress: Any) -> ValidationSummary:
     """Parse every row. Raises SchemaMismatch with the lines of invalid values."""
-    summary, problems = Summary(), values.Problems()
+    summary, problems = ValidationSummary(), values.ParseProblems()
     hours: dict[int, int] | None = {}
     rules = _rules_on_numbers(reader)
     for batch in reader.batches(problems):
@@ -84,11 +84,11 @@ def _with_hours(hours: dict[int, int], texts: Any) -> dict[int, int] | None:
     return None
 
 
-def _rules_on_numbers(reader: TableReader) -> dict[str, list[Check]]:
+def _rules_on_numbers(reader: TableReader) -> dict[str, list[CompiledCheck]]:
     """Return, by description, the checks of the file's numeric columns that a single row can fail a unit by."""
     names = (one.column for one in reader.matched.inputs if values.is_number(one.pg_type))
     columns = {name: Column(name, "double precision", Kind.FLOAT8) for name in names}
-    rules: dict[str, list[Check]] = {}
+    rules: dict[str, list[CompiledCheck]] = {}
     for one in reader.target.expectations:
         check = compile_expectation(one, columns)
         if check and check.is_per_row and check.mostly == 1 and one.is_critical:
@@ -97,7 +97,10 @@ def _rules_on_numbers(reader: TableReader) -> dict[str, list[Check]]:
 
 
 def _record_violations(
-    summary: Summary, rules: Mapping[str, list[Check]], batch: pa.RecordBatch, known: Mapping[str, Any]
+    summary: ValidationSummary,
+    rules: Mapping[str, list[CompiledCheck]],
+    batch: pa.RecordBatch,
+    known: Mapping[str, Any],
 ) -> None:
     wanted = {column.name for checks in rules.values() for check in checks for column in check.columns}
     floats = {name: known[name] if name in known else values.floats(batch.column(name)) for name in wanted}

@@ -14,19 +14,19 @@ from tiering.context import backup_days
 from tiering.errors import PermanentError, VerificationError
 from tiering.ingest.platform import state
 from tiering.ingest.platform.documents import NOT_SAME
-from tiering.ingest.platform.kept import Scope, keeping
+from tiering.ingest.platform.kept import PassScope, keeping
 from tiering.ingest.platform.plan.routes import BECOMES, DATASETS, ROUTES, is_watched
-from tiering.ingest.platform.reading import Count, Progress
+from tiering.ingest.platform.reading import ConversionCounts, Progress
 from tiering.ingest.platform.stores import ledger
-from tiering.ingest.platform.stores.ledger import SUBJECT, Switched
-from tiering.ingest.platform.stores.mongo import HOME, Platform
-from tiering.ingest.platform.sync import READ_ONLY, Compared, Result, sync
+from tiering.ingest.platform.stores.ledger import SUBJECT, CutoverRecord
+from tiering.ingest.platform.stores.mongo import HOME, PlatformServer
+from tiering.ingest.platform.sync import READ_ONLY, ComparisonResult, Result, sync
 from tiering.lifecycle import install
 from tiering.lifecycle.survey import dataset_named
 from tiering.model.originals import ORIGINALS
 from tiering.model.text import plural
 from tiering.originals import restore as restoring
-from tiering.originals.mirror import Mirrored
+from tiering.originals.mirror import MirrorCounts
 from tiering.originals.retention import discard_unused
 from tiering.originals.store import Originals, has_originals
 from tiering.originals.stores.ledger import followed_until, put_followed_until
@@ -42,7 +42,7 @@ UNUSED_DAYS = 30
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class FollowRound:
     """The result of one incremental round.
 
     Attributes:
@@ -52,11 +52,11 @@ class Round:
     """
 
     number: int
-    datasets: list[Compared]
-    collections: list[Count]
+    datasets: list[ComparisonResult]
+    collections: list[ConversionCounts]
     deleted: dict[str, int]
     behind: int
-    originals: Mirrored | None = None
+    originals: MirrorCounts | None = None
 
     @property
     def written(self) -> int:
@@ -89,38 +89,42 @@ def make_ready(stores: Stores, datasets: Collection[str] = BECOMES.values()) -> 
         install.install_dataset(stores, dataset_named(stores, ORIGINALS))
 
 
-def copy(stores: Stores, platform: Platform, progress: Progress, *, is_replaced: bool = False) -> Result:
+def copy(stores: Stores, platform: PlatformServer, progress: Progress, *, is_replaced: bool = False) -> Result:
     """Copy everything that is missing or has changed in the source. Idempotent, so a rerun resumes a killed copy.
 
     Raises:
         PermanentError: the switchover is done, or the source is another database and not `is_replaced`.
     """
     with ledger.writing(stores):
-        return _whole_pass(stores, platform, progress, Scope(is_replaced=is_replaced))
+        return _whole_pass(stores, platform, progress, PassScope(is_replaced=is_replaced))
 
 
-def verify(stores: Stores, platform: Platform, progress: Progress) -> Result:
+def verify(stores: Stores, platform: PlatformServer, progress: Progress) -> Result:
     """Compare the platform's database with the datasets, in every tier. Writes nothing."""
     require_trading_datasets(stores.policies, BECOMES.values(), "compare TradingAgents-CN")
-    return _whole_pass(stores, platform, progress, Scope(is_dry=True))
+    return _whole_pass(stores, platform, progress, PassScope(is_dry=True))
 
 
-def _whole_pass(stores: Stores, platform: Platform, progress: Progress, scope: Scope) -> Result:
+def _whole_pass(stores: Stores, platform: PlatformServer, progress: Progress, scope: PassScope) -> Result:
     with keeping(stores, platform, progress, scope) as (reader, kept):
         found, counts = sync(stores, reader, progress, READ_ONLY if scope.is_dry else NOT_SAME)
     if kept and scope.is_dry:
-        found.append(Compared(ORIGINALS, kept.documents + kept.lost, kept.new + kept.lost, kept.changed))
+        found.append(ComparisonResult(ORIGINALS, kept.documents + kept.lost, kept.new + kept.lost, kept.changed))
     elif kept:
-        found.append(Compared(ORIGINALS, kept.documents + kept.lost, kept.lost, written=kept.new + kept.changed))
+        found.append(
+            ComparisonResult(ORIGINALS, kept.documents + kept.lost, kept.lost, written=kept.new + kept.changed)
+        )
     return found, counts
 
 
-def restore(stores: Stores, target: Platform, now: datetime, progress: Progress) -> list[restoring.Restored]:
+def restore(
+    stores: Stores, target: PlatformServer, now: datetime, progress: Progress
+) -> list[restoring.RestoredCollection]:
     """Rebuild the platform's databases on an empty server. Raises like `originals.restore`."""
     return restoring.restore(Originals(stores), target.server, set(target.databases) - {HOME}, now, progress)
 
 
-def follow_once(stores: Stores, platform: Platform, progress: Progress) -> Round:
+def follow_once(stores: Stores, platform: PlatformServer, progress: Progress) -> FollowRound:
     """Copy what the platform has written since the last round. The first round copies everything that is missing.
 
     The source has no change streams, so inserts are found by `_id` and updates by the platform's timestamp fields.
@@ -148,9 +152,9 @@ def follow_once(stores: Stores, platform: Platform, progress: Progress) -> Round
             if route.collection in before.marks and route.dataset != whole and not growth[route.collection]
         }
         filters = {name: {database: mark.recent for database, mark in those.items()} for name, those in known.items()}
-        with keeping(stores, platform, progress, Scope(filters, is_quick=bool(rest))) as (reader, kept):
+        with keeping(stores, platform, progress, PassScope(filters, is_quick=bool(rest))) as (reader, kept):
             datasets, counts = sync(stores, reader, progress)
-        ledger.put_followed(stores, platform.address, ledger.Followed(before.rounds + 1, marks))
+        ledger.put_followed(stores, platform.address, ledger.FollowProgress(before.rounds + 1, marks))
         put_followed_until(stores, began)
         if kept and not rest:
             days = backup_days(Path(stores.policies.file)) or UNUSED_DAYS
@@ -161,10 +165,12 @@ def follow_once(stores: Stores, platform: Platform, progress: Progress) -> Round
         platform.count(name, {database: mark.later for database, mark in those.items()})
         for name, those in marks.items()
     )
-    return Round(before.rounds + 1, datasets, counts, deleted, behind, kept)
+    return FollowRound(before.rounds + 1, datasets, counts, deleted, behind, kept)
 
 
-def switch(stores: Stores, platform: Platform, now: datetime, progress: Progress) -> tuple[Switched, list[Compared]]:
+def switch(
+    stores: Stores, platform: PlatformServer, now: datetime, progress: Progress
+) -> tuple[CutoverRecord, list[ComparisonResult]]:
     """Switch over from a stopped platform: run a final copy, compare everything, and record the time.
 
     A second call returns the recorded switchover. The operator stops the platform and redirects the applications.
@@ -180,21 +186,21 @@ def switch(stores: Stores, platform: Platform, now: datetime, progress: Progress
         return done, []
     with ledger.writing(stores):
         before = _digests(platform, progress)
-        copied, _ = _whole_pass(stores, platform, progress, Scope())
-        compared, _ = _whole_pass(stores, platform, progress, Scope(is_dry=True))
+        copied, _ = _whole_pass(stores, platform, progress, PassScope())
+        compared, _ = _whole_pass(stores, platform, progress, PassScope(is_dry=True))
         hint = "Stop the platform, including its workers and schedules, and try again; nothing was switched."
         _require_unchanged(before, _digests(platform, progress), "while being read", hint)
         if wrong := [one.dataset for one in compared if one.missing or one.different]:
             hint = "Run `tiering adopt verify` to see how many, then try again; nothing was switched."
             raise VerificationError("switch", SUBJECT, f"rows are missing or different in {', '.join(wrong)}", hint)
-        done = Switched(now, before, _dated_from(stores, now))
+        done = CutoverRecord(now, before, _dated_from(stores, now))
         put_followed_until(stores, None)
         ledger.put_switched(stores, done)
     written = {one.dataset: one.written for one in copied}
     return done, [replace(one, written=written.get(one.dataset, 0)) for one in compared]
 
 
-def go_back(stores: Stores, platform: Platform) -> tuple[Switched, dict[str, int]]:
+def go_back(stores: Stores, platform: PlatformServer) -> tuple[CutoverRecord, dict[str, int]]:
     """Undo the switchover. The source was never modified, so the platform can simply be restarted.
 
     Returns:
@@ -223,7 +229,7 @@ def _rows_since(stores: Stores, name: str, at: datetime) -> int:
     return int(found.column(0)[0].as_py())
 
 
-def _digests(platform: Platform, progress: Progress) -> dict[str, str]:
+def _digests(platform: PlatformServer, progress: Progress) -> dict[str, str]:
     """Hash every collection that a running platform writes to."""
     names = sorted({one.name for one in platform.collections() if is_watched(one.name)})
     found = {}

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
-from tiering.ingest.platform.stores.mongo import Readable
+from tiering.ingest.platform.stores.mongo import DocumentSource
 from tiering.query.api import query
 from tiering.stores.opening import Stores
 
@@ -52,7 +52,7 @@ DOUBLED_ARTICLES = """
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class FailedCheck:
     """A check that failed, for `count` shares or documents."""
 
     dataset: str
@@ -61,17 +61,17 @@ class Finding:
     examples: list[str]
 
 
-def check(stores: Stores, source: Readable, progress: Callable[[int, str], None]) -> list[Finding]:
+def check(stores: Stores, source: DocumentSource, progress: Callable[[int, str], None]) -> list[FailedCheck]:
     """Return the checks that fail on the datasets of this source, in any tier."""
     findings = []
     for dataset, problem, cases in _checks(stores, source):
         progress(0, f"checking {dataset}")
         if found := sorted(cases):
-            findings.append(Finding(dataset, problem, len(found), found[:EXAMPLES]))
+            findings.append(FailedCheck(dataset, problem, len(found), found[:EXAMPLES]))
     return findings
 
 
-def _checks(stores: Stores, source: Readable) -> Iterator[tuple[str, str, Iterator[str]]]:
+def _checks(stores: Stores, source: DocumentSource) -> Iterator[tuple[str, str, Iterator[str]]]:
     present = {one.name for one in source.collections()}
     if "stock_daily_quotes" in present:
         yield "index_bars", "amount / (volume × close) of the newest bar is far from 1", _wrong_averages(stores, source)
@@ -84,7 +84,7 @@ def _checks(stores: Stores, source: Readable) -> Iterator[tuple[str, str, Iterat
             yield dataset, "a Hong Kong code was changed", _wrong_codes(stores, source, collection, dataset)
 
 
-def _wrong_averages(stores: Stores, source: Readable) -> Iterator[str]:
+def _wrong_averages(stores: Stores, source: DocumentSource) -> Iterator[str]:
     for row, written in _of_platform(source, _rows(stores, NEWEST_BARS)):
         at = written.get(row["source"].partition("-")[0])
         # Adjustment raises the ratio of a bar that was fetched long after its day, but never lowers it.
@@ -92,12 +92,14 @@ def _wrong_averages(stores: Stores, source: Readable) -> Iterator[str]:
             yield f"{row['symbol']} ({row['source']}, {row['ts']:%Y-%m-%d}): {row['ratio']:.3g}"
 
 
-def _disagreements(stores: Stores, source: Readable) -> Iterator[str]:
+def _disagreements(stores: Stores, source: DocumentSource) -> Iterator[str]:
     for row, _ in _of_platform(source, _rows(stores, DISAGREEING_BARS)):
         yield f"{row['symbol']} ({row['ts']:%Y-%m-%d})"
 
 
-def _of_platform(source: Readable, rows: list[dict[str, Any]]) -> Iterator[tuple[dict[str, Any], dict[str, datetime]]]:
+def _of_platform(
+    source: DocumentSource, rows: list[dict[str, Any]]
+) -> Iterator[tuple[dict[str, Any], dict[str, datetime]]]:
     """Yield the rows of shares that the platform has, each with the time of each vendor's last write."""
     written: dict[str, dict[str, datetime]] = {row["symbol"]: {} for row in rows}
     fields = dict.fromkeys(("symbol", "data_source", "updated_at"), 1)
@@ -116,7 +118,7 @@ def _wrong_times(stores: Stores, dataset: str, time: str) -> Iterator[str]:
     return (row["_id"] for row in _rows(stores, f"SELECT _id FROM {dataset} WHERE {wrong}"))
 
 
-def _wrong_codes(stores: Stores, source: Readable, collection: str, dataset: str) -> Iterator[str]:
+def _wrong_codes(stores: Stores, source: DocumentSource, collection: str, dataset: str) -> Iterator[str]:
     given = {}
     for document in source.read(collection, dict.fromkeys(CODES, 1)):
         code = next(filter(None, map(document.get, CODES)), None)

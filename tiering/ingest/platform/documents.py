@@ -35,7 +35,7 @@ Span = tuple[datetime, datetime]
 """The earliest and latest timestamp of a set of documents."""
 
 
-class Match(Enum):
+class DocumentMatch(Enum):
     """How a source document compares with the stored one."""
 
     SAME = "same"
@@ -43,7 +43,7 @@ class Match(Enum):
     MISSING = "missing"
 
 
-NOT_SAME = frozenset((Match.MISSING, Match.DIFFERENT))
+NOT_SAME = frozenset((DocumentMatch.MISSING, DocumentMatch.DIFFERENT))
 
 
 def read_digests(stores: Stores, dataset: Dataset, span: Span | None = None) -> dict[str, bytes]:
@@ -63,7 +63,7 @@ def write(
     dataset: Dataset,
     documents: Iterable[dict[str, Any]],
     existing: Mapping[str, bytes],
-    wanted: frozenset[Match],
+    wanted: frozenset[DocumentMatch],
 ) -> int:
     """Write the documents whose comparison result is in `wanted`, and return their number."""
     place, written = places.hot(stores, dataset), 0
@@ -77,22 +77,24 @@ def write(
     return written
 
 
-def compare(dataset: Dataset, documents: Iterable[dict[str, Any]], existing: Mapping[str, bytes]) -> Counter[Match]:
+def compare(
+    dataset: Dataset, documents: Iterable[dict[str, Any]], existing: Mapping[str, bytes]
+) -> Counter[DocumentMatch]:
     """Count the identical, missing and different documents."""
-    counts = Counter[Match]()
+    counts = Counter[DocumentMatch]()
     for batch, ids in _encoded(dataset, documents):
         counts.update(_states(batch, ids, existing))
     return counts
 
 
-def _states(batch: RawBatch, ids: Sequence[str], existing: Mapping[str, bytes]) -> Iterator[Match]:
+def _states(batch: RawBatch, ids: Sequence[str], existing: Mapping[str, bytes]) -> Iterator[DocumentMatch]:
     for document, identity in zip(batch.documents(), ids, strict=True):
         digest = existing.get(identity)
         if digest is None:
-            yield Match.MISSING
+            yield DocumentMatch.MISSING
         else:
             is_same = digest == hashlib.md5(document, usedforsecurity=False).digest()
-            yield Match.SAME if is_same else Match.DIFFERENT
+            yield DocumentMatch.SAME if is_same else DocumentMatch.DIFFERENT
 
 
 def _encoded(dataset: Dataset, documents: Iterable[dict[str, Any]]) -> Iterator[tuple[RawBatch, list[str]]]:

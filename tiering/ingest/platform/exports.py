@@ -18,13 +18,13 @@ from tiering.ingest.files.formats import open_decompressed
 from tiering.ingest.files.json_text import JsonText
 from tiering.ingest.files.sheet import mapped
 from tiering.ingest.platform.detect import MANY
-from tiering.ingest.platform.documents import NOT_SAME, Match
+from tiering.ingest.platform.documents import NOT_SAME, DocumentMatch
 from tiering.ingest.platform.plan.routes import BECOMES
 from tiering.ingest.platform.plan.values import parse_export_times
 from tiering.ingest.platform.reading import Progress, open_reader
 from tiering.ingest.platform.state import user_ids
 from tiering.ingest.platform.stores import ledger
-from tiering.ingest.platform.stores.exported import Exported, decode_extended_json
+from tiering.ingest.platform.stores.exported import ExportedCollections, decode_extended_json
 from tiering.ingest.platform.sync import READ_ONLY, Result, sync
 from tiering.model.text import plural
 from tiering.stores.opening import Stores
@@ -32,7 +32,9 @@ from tiering.stores.temporary import temporary_directory
 
 
 @contextmanager
-def read_documents(stores: Stores, files: Mapping[Path, str], dataset: str, progress: Progress) -> Iterator[Exported]:
+def read_documents(
+    stores: Stores, files: Mapping[Path, str], dataset: str, progress: Progress
+) -> Iterator[ExportedCollections]:
     """Parse the files and yield their documents as a readable source, for one dataset or, if it is empty, for all.
 
     Raises:
@@ -41,7 +43,7 @@ def read_documents(stores: Stores, files: Mapping[Path, str], dataset: str, prog
     chosen = {name for name, becomes in BECOMES.items() if dataset in ("", becomes)}
     with (
         temporary_directory("tiering-load-", stores.scratch_dir) as private,
-        closing(Exported(Path(private))) as exported,
+        closing(ExportedCollections(Path(private))) as exported,
     ):
         for path, collection in files.items():
             with mapped(path), open_decompressed(path) as stream:
@@ -54,7 +56,9 @@ def read_documents(stores: Stores, files: Mapping[Path, str], dataset: str, prog
         yield exported
 
 
-def _read(text: JsonText, collection: str, chosen: Container[str], exported: Exported, progress: Progress) -> None:
+def _read(
+    text: JsonText, collection: str, chosen: Container[str], exported: ExportedCollections, progress: Progress
+) -> None:
     one = ((collection, line, value) for line, value in text.listed()) if collection != MANY else None
     for name, line, document in one or _read_collections(text):
         progress(1, name)
@@ -90,7 +94,7 @@ def _read_collections(text: JsonText) -> Iterator[tuple[str, int, Any]]:
         raise text.refused("expected a collection name" if sign else "the file is truncated")
 
 
-def load(stores: Stores, exported: Exported, on_conflict: str, progress: Progress) -> Result:
+def load(stores: Stores, exported: ExportedCollections, on_conflict: str, progress: Progress) -> Result:
     """Load parsed documents. `on_conflict` applies to those that already exist with different values.
 
     Raises:
@@ -105,5 +109,5 @@ def load(stores: Stores, exported: Exported, on_conflict: str, progress: Progres
                 listed = ", ".join(f"{plural(count, 'row')} in {name}" for name, count in different.items())
                 hint = "Use --on-conflict skip or replace; nothing was loaded."
                 raise errors.PermanentError("load", "documents", f"conflicts with {listed}", hint)
-        wanted = NOT_SAME if on_conflict == "replace" else frozenset((Match.MISSING,))
+        wanted = NOT_SAME if on_conflict == "replace" else frozenset((DocumentMatch.MISSING,))
         return sync(stores, reader, progress, wanted)

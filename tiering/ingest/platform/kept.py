@@ -11,14 +11,14 @@ from typing import Any
 
 from tiering.ingest.platform.plan.layouts import HISTORY, layout_of
 from tiering.ingest.platform.plan.routes import DELETED_AT, is_volatile
-from tiering.ingest.platform.reading import Progress, Reader, open_reader
-from tiering.ingest.platform.stores.mongo import CollectionStats, Filters, Platform, with_object_id
+from tiering.ingest.platform.reading import PlatformReader, Progress, open_reader
+from tiering.ingest.platform.stores.mongo import CollectionStats, Filters, PlatformServer, with_object_id
 from tiering.model.text import plural
-from tiering.originals.mirror import Mirror, Mirrored, Wanted
+from tiering.originals.mirror import CollectionRequest, MirrorCounts, OriginalsMirror
 from tiering.originals.store import HOW_TO_ADD, Originals, has_originals
 from tiering.originals.stores import ledger
 from tiering.originals.stores.documents import decoded, identity_of
-from tiering.originals.stores.index import Index
+from tiering.originals.stores.index import VersionIndex
 from tiering.policy.spans import EPOCH
 from tiering.stores.mongo.server.connection import split_namespace
 from tiering.stores.opening import Stores
@@ -30,7 +30,7 @@ QUICK_BYTES_MAX = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Scope:
+class PassScope:
     """What a pass reads and writes.
 
     Attributes:
@@ -48,10 +48,10 @@ class Scope:
     has_all_deleted: bool = False
 
 
-class Kept:
+class KeptPlatform:
     """The platform as `Readable`, whose history is the originals of one pass, with trimmed and deleted documents."""
 
-    def __init__(self, platform: Platform, index: Index, filters: Mapping[str, Filters]) -> None:
+    def __init__(self, platform: PlatformServer, index: VersionIndex, filters: Mapping[str, Filters]) -> None:
         self._platform, self._index, self._filters = platform, index, filters
         self.databases = platform.databases
 
@@ -81,8 +81,8 @@ class Kept:
 
 @contextmanager
 def keeping(
-    stores: Stores, platform: Platform, progress: Progress, scope: Scope
-) -> Iterator[tuple[Reader, Mirrored | None]]:
+    stores: Stores, platform: PlatformServer, progress: Progress, scope: PassScope
+) -> Iterator[tuple[PlatformReader, MirrorCounts | None]]:
     """Save the originals, and yield a reader of them with their counts. The block converts what the reader yields.
 
     If no originals are kept, as with a policy of an earlier release, the reader reads the server and has no counts.
@@ -93,7 +93,9 @@ def keeping(
         yield open_reader(platform, progress, scope.filters), None
         return
     with scratch_database(stores.scratch_dir) as scratch:
-        mirror = Mirror(store, platform.server, Index(scratch), datetime.now(UTC), progress, scope.is_dry)
+        mirror = OriginalsMirror(
+            store, platform.server, VersionIndex(scratch), datetime.now(UTC), progress, scope.is_dry
+        )
         if not (scope.is_dry or scope.is_replaced):
             mirror.require_same_databases()
         filters = {
@@ -108,13 +110,15 @@ def keeping(
         for namespace in (name for name, how in wanted.items() if how.is_retained and not how.only):
             mirror.retain_deleted(namespace, 0 if scope.has_all_deleted else marked.get(namespace, 0))
             marked[namespace] = mirror.index.last_deletion(namespace)
-        reader = open_reader(Kept(platform, mirror.index, filters), progress, filters)
+        reader = open_reader(KeptPlatform(platform, mirror.index, filters), progress, filters)
         yield reader, counts if mirror.known or not scope.is_dry else None
         if not scope.is_dry:
             ledger.put_value(stores, ledger.ALL, "marked", marked)
 
 
-def _wanted(platform: Platform, mirror: Mirror, scope: Scope) -> Iterator[tuple[str, Wanted]]:
+def _wanted(
+    platform: PlatformServer, mirror: OriginalsMirror, scope: PassScope
+) -> Iterator[tuple[str, CollectionRequest]]:
     aliases = {str(one.get("username")): str(one["_id"]) for one in platform.read("users", {"username": 1})}
     large = {one.name for one in platform.collections() if one.size_bytes > QUICK_BYTES_MAX} if scope.is_quick else ()
     # History is listed even if it was dropped earlier, because its rows may still have to be marked.
@@ -123,12 +127,15 @@ def _wanted(platform: Platform, mirror: Mirror, scope: Scope) -> Iterator[tuple[
         database, name = split_namespace(namespace)
         layout = replace(layout_of(name), aliases=aliases)
         if name in HISTORY:
-            yield namespace, Wanted(layout, (scope.filters or {}).get(name, {}).get(database), is_retained=True)
+            yield (
+                namespace,
+                CollectionRequest(layout, (scope.filters or {}).get(name, {}).get(database), is_retained=True),
+            )
         elif not (scope.is_dry and is_volatile(name)) and not (name in large and mirror.is_continued(namespace)):
-            yield namespace, Wanted(layout)
+            yield namespace, CollectionRequest(layout)
 
 
-def _warn(counts: Mirrored) -> None:
+def _warn(counts: MirrorCounts) -> None:
     if counts.withheld:
         text = "%s with settings or passwords cannot be kept without TIERING_BACKUP_KEY; a restore would lack them."
         log.warning(text, plural(counts.withheld, "document"))

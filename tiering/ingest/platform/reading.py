@@ -11,7 +11,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from tiering.ingest.files.plan.bar_units import Bar, Batches, decide_batches
+from tiering.ingest.files.plan.bar_units import BarSample, Batches, decide_batches
 from tiering.ingest.platform.plan import bars
 from tiering.ingest.platform.plan.records import article
 from tiering.ingest.platform.plan.routes import (
@@ -23,10 +23,10 @@ from tiering.ingest.platform.plan.routes import (
     STATE_ROUTES,
     STAYS,
     UNKNOWN,
-    Route,
+    CollectionRoute,
 )
-from tiering.ingest.platform.plan.values import CODES, Adopted, Unusable
-from tiering.ingest.platform.stores.mongo import WINDOW, CollectionStats, Filters, Readable
+from tiering.ingest.platform.plan.values import CODES, ConvertedDocument, Unusable
+from tiering.ingest.platform.stores.mongo import WINDOW, CollectionStats, DocumentSource, Filters
 
 Progress = Callable[[int, str], None]
 """Called with a number of documents and the name of their collection."""
@@ -45,7 +45,7 @@ STORED_PER_BYTE = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Estimate:
+class CopyEstimate:
     """The estimated duration of a copy at this machine's current load, and its size in the hot tier."""
 
     seconds: float
@@ -53,7 +53,7 @@ class Estimate:
 
 
 @dataclass(slots=True)
-class Count:
+class ConversionCounts:
     """Conversion statistics of one collection.
 
     Attributes:
@@ -78,7 +78,7 @@ class Count:
 
 
 @dataclass(frozen=True, slots=True)
-class Reader:
+class PlatformReader:
     """Reads source collections and converts their documents.
 
     Attributes:
@@ -89,20 +89,24 @@ class Reader:
         is_erased: says, given a dataset and a document or its conversion, whether it is an erased person's.
     """
 
-    platform: Readable
+    platform: DocumentSource
     batches: Batches
     filters: Mapping[str, Filters] = field(default_factory=dict)
     names: Mapping[str, str] = field(default_factory=dict)
     is_partial: bool = False
     is_erased: Callable[[str, Mapping[str, Any]], bool] = lambda dataset, values: False
 
-    def is_whole(self, routes: Iterable[Route]) -> bool:
+    def is_whole(self, routes: Iterable[CollectionRoute]) -> bool:
         """Return whether all these collections are read without a filter."""
         return not any(route.collection in self.filters for route in routes)
 
     def read(
-        self, route: Route, count: Count, progress: Progress, aside: Callable[[dict[str, Any], str], None] | None = None
-    ) -> Iterator[tuple[dict[str, Any], Adopted]]:
+        self,
+        route: CollectionRoute,
+        count: ConversionCounts,
+        progress: Progress,
+        aside: Callable[[dict[str, Any], str], None] | None = None,
+    ) -> Iterator[tuple[dict[str, Any], ConvertedDocument]]:
         """Yield each usable document with its conversion, and pass the others to `aside` with the reason."""
         convert = route.convert or partial(bars.bar, batches=self.batches)
         for document in self.platform.read(route.collection, filters=self.filters.get(route.collection)):
@@ -128,7 +132,7 @@ class Reader:
             count.usable += 1
             yield document, found
 
-    def _names_erased(self, route: Route, document: Mapping[str, Any]) -> bool:
+    def _names_erased(self, route: CollectionRoute, document: Mapping[str, Any]) -> bool:
         """Return whether an unusable document is an erased person's. Its time is not trusted."""
         author = document.get("author")
         user = document.get("_id" if route.collection == "users" else "user_id")
@@ -154,26 +158,28 @@ class Reader:
         return first
 
 
-def open_reader(platform: Readable, progress: Progress, filters: Mapping[str, Filters] | None = None) -> Reader:
+def open_reader(
+    platform: DocumentSource, progress: Progress, filters: Mapping[str, Filters] | None = None
+) -> PlatformReader:
     """Create a reader: decide the units of the bars to read, and look up the user ids."""
 
-    def read_bars() -> Iterator[Bar]:
+    def read_bars() -> Iterator[BarSample]:
         for bar in bars.bars_in(platform.read(BARS, dict.fromkeys(bars.FIELDS, 1), (filters or {}).get(BARS))):
             progress(1, "units of bars")
             yield bar
 
     names = {str(one.get("username")): str(one["_id"]) for one in platform.read("users", {"username": 1})}
-    return Reader(platform, decide_batches(read_bars), filters or {}, names)
+    return PlatformReader(platform, decide_batches(read_bars), filters or {}, names)
 
 
-def survey(platform: Readable, progress: Progress) -> tuple[list[CollectionStats], list[Count]]:
+def survey(platform: DocumentSource, progress: Progress) -> tuple[list[CollectionStats], list[ConversionCounts]]:
     """Read and convert the whole source without writing. Return its collections and their conversion statistics."""
     found = platform.collections()
     names, counts = {one.name for one in found}, []
     reader = open_reader(platform, progress)
     for route in (*ROUTES, *STATE_ROUTES):
         if route.collection in names:
-            count, seen = Count(route.collection, route.dataset), set[bytes]()
+            count, seen = ConversionCounts(route.collection, route.dataset), set[bytes]()
             for _, adopted in reader.read(route, count, progress):
                 if route.collection == NEWS:
                     digest = digest_of(adopted.values)
@@ -183,9 +189,9 @@ def survey(platform: Readable, progress: Progress) -> tuple[list[CollectionStats
     return found, counts
 
 
-def estimate_copy(size_bytes: int, survey_seconds: float) -> Estimate:
+def estimate_copy(size_bytes: int, survey_seconds: float) -> CopyEstimate:
     """Estimate a copy from the size of the source and the duration of its survey."""
-    return Estimate(survey_seconds * COPY_PER_SURVEY, int(size_bytes * STORED_PER_BYTE))
+    return CopyEstimate(survey_seconds * COPY_PER_SURVEY, int(size_bytes * STORED_PER_BYTE))
 
 
 def reason_to_stay(collection: str) -> str:

@@ -13,20 +13,20 @@ from functools import partial
 from typing import Any
 
 from tiering.deletion import api as deletion
-from tiering.deletion.condition import Condition
+from tiering.deletion.condition import DeleteCondition
 from tiering.deletion.plan import Deleted, Selected, Span
 from tiering.errors import HeldError
 from tiering.ingest.cached import invalidating
 from tiering.ingest.platform import documents
-from tiering.ingest.platform.kept import Scope, keeping
+from tiering.ingest.platform.kept import PassScope, keeping
 from tiering.ingest.platform.plan import released
-from tiering.ingest.platform.plan.routes import NEWS, ROUTES, STATE_ROUTES, Route
+from tiering.ingest.platform.plan.routes import NEWS, ROUTES, STATE_ROUTES, CollectionRoute
 from tiering.ingest.platform.plan.users import KEYS, POSITIONS
 from tiering.ingest.platform.plan.values import Document, Unusable
-from tiering.ingest.platform.reading import Count, Progress, Reader, digest_of
+from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress, digest_of
 from tiering.ingest.platform.stores import ledger
-from tiering.ingest.platform.stores.mongo import Platform, id_key
-from tiering.ingest.platform.sync import READ_ONLY, Compared, sync
+from tiering.ingest.platform.stores.mongo import PlatformServer, id_key
+from tiering.ingest.platform.sync import READ_ONLY, ComparisonResult, sync
 from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset, Form
 from tiering.query.api import query
@@ -49,15 +49,15 @@ Suspects = set[tuple[Any, ...]]
 
 
 def rederive(
-    stores: Stores, platform: Platform, now: datetime, actor: str, progress: Progress, *, is_dry: bool = False
-) -> tuple[list[Compared], list[Deleted]]:
+    stores: Stores, platform: PlatformServer, now: datetime, actor: str, progress: Progress, *, is_dry: bool = False
+) -> tuple[list[ComparisonResult], list[Deleted]]:
     """Convert every document again, and correct the datasets in all tiers. It can be killed and run again.
 
     Raises:
         PermanentError: the switchover is done.
         HeldError: a wrong row is under a legal hold. The right rows have been written.
     """
-    scope, deleted = Scope(is_dry=is_dry, has_all_deleted=True), []
+    scope, deleted = PassScope(is_dry=is_dry, has_all_deleted=True), []
     with ledger.writing(stores), keeping(stores, platform, progress, scope) as (reader, _):
         compared, _counts = sync(stores, reader, progress, READ_ONLY if is_dry else documents.NOT_SAME)
         for route in (*ROUTES, *STATE_ROUTES):
@@ -66,7 +66,7 @@ def rederive(
                 deleted.append(_delete_positions(stores, _suspects(reader, route, KEYS[POSITIONS], progress), is_dry))
                 continue
             if dataset.form is Form.DOCUMENTS and (ids := _left_out(stores, dataset, reader, route, progress)):
-                find = partial(_find_documents, Condition(stores, dataset, "true", now), ids)
+                find = partial(_find_documents, DeleteCondition(stores, dataset, "true", now), ids)
             elif dataset.name in FORMER and (rows := _suspects(reader, route, dataset.key, progress)):
                 find = partial(_find_rows, stores, dataset, rows)
             else:
@@ -76,7 +76,7 @@ def rederive(
     return compared, [one for one in deleted if one.row_count]
 
 
-def _suspects(reader: Reader, route: Route, key: Sequence[str], progress: Progress) -> Suspects:
+def _suspects(reader: PlatformReader, route: CollectionRoute, key: Sequence[str], progress: Progress) -> Suspects:
     """Return the former rows whose keys no document is converted to now."""
     (former, witness), found = FORMER[route.dataset], dict[tuple[Any, ...], list[Any]]()
 
@@ -86,7 +86,7 @@ def _suspects(reader: Reader, route: Route, key: Sequence[str], progress: Progre
             if converted is None or any(row[name] != converted[name] for name in key):
                 found.setdefault(tuple(row[name] for name in key), []).append(row[witness])
 
-    read = partial(reader.read, route, Count(route.collection, route.dataset), progress)
+    read = partial(reader.read, route, ConversionCounts(route.collection, route.dataset), progress)
     for document, adopted in read(lambda document, _: note(document, None)):
         note(document, adopted.values)
     for _, adopted in read() if found else ():
@@ -105,17 +105,19 @@ def _find_rows(stores: Stores, dataset: Dataset, suspects: Suspects, _span: Span
                 yield line.removesuffix(b"\n"), row[dataset.time_column]
 
 
-def _left_out(stores: Stores, dataset: Dataset, reader: Reader, route: Route, progress: Progress) -> set[bytes]:
+def _left_out(
+    stores: Stores, dataset: Dataset, reader: PlatformReader, route: CollectionRoute, progress: Progress
+) -> set[bytes]:
     """Return the `_id`s of the documents that are now set aside, or are duplicates of another article."""
     first = reader.first_articles(documents.read_digests(stores, dataset), None) if route.collection == NEWS else {}
-    found, count = set[bytes](), Count(route.collection, route.dataset)
+    found, count = set[bytes](), ConversionCounts(route.collection, route.dataset)
     for document, adopted in reader.read(route, count, progress, lambda aside, _: found.add(id_key(aside))):
         if first and first.get(digest_of(adopted.values), document["_id"]) != document["_id"]:
             found.add(id_key(document))
     return found
 
 
-def _find_documents(every: Condition, ids: set[bytes], span: Span | None) -> Selected:
+def _find_documents(every: DeleteCondition, ids: set[bytes], span: Span | None) -> Selected:
     return ((key, at) for key, at in every.find(span) if key in ids)
 
 

@@ -15,7 +15,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.ingest.cached import invalidating, primary_key
-from tiering.ingest.platform.documents import Match, SetAside
+from tiering.ingest.platform.documents import DocumentMatch, SetAside
 from tiering.ingest.platform.plan.routes import STATE_ROUTES
 from tiering.ingest.platform.plan.users import (
     CONFIGURATIONS,
@@ -27,7 +27,7 @@ from tiering.ingest.platform.plan.users import (
     merge_rows,
     overlay,
 )
-from tiering.ingest.platform.reading import Count, Progress, Reader
+from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress
 from tiering.lifecycle.survey import dataset_named
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
@@ -45,15 +45,15 @@ class TableDiff:
 
 
 def read(
-    reader: Reader, present: Iterable[str], progress: Progress, aside: SetAside | None
-) -> tuple[dict[str, dict[Key, Row]], list[Count]]:
+    reader: PlatformReader, present: Iterable[str], progress: Progress, aside: SetAside | None
+) -> tuple[dict[str, dict[Key, Row]], list[ConversionCounts]]:
     """Convert the state collections that are `present`. Return the rows by table and key, and the statistics."""
-    existing, counts = set(present), list[Count]()
+    existing, counts = set(present), list[ConversionCounts]()
     # Always both tables: the positions collection is empty once the last position is sold.
     parts: dict[str, list[Row]] = {table: [] for table in KEYS}
     for route in STATE_ROUTES:
         if route.collection in existing:
-            counts.append(Count(route.collection, route.dataset))
+            counts.append(ConversionCounts(route.collection, route.dataset))
             keep = partial(aside.add, route.collection) if aside else None
             found = reader.read(route, counts[-1], progress, keep)
             parts[route.dataset] += [adopted.values for _, adopted in found]
@@ -80,9 +80,9 @@ def compare(stores: Stores, wanted: Mapping[str, dict[Key, Row]], *, is_partial:
     return found
 
 
-def write(stores: Stores, diff: TableDiff, wanted: frozenset[Match]) -> int:
+def write(stores: Stores, diff: TableDiff, wanted: frozenset[DocumentMatch]) -> int:
     """Write the missing rows, and the different ones if `wanted`, in one transaction. Return their number."""
-    rows = [*diff.missing, *(diff.different if Match.DIFFERENT in wanted else ())]
+    rows = [*diff.missing, *(diff.different if DocumentMatch.DIFFERENT in wanted else ())]
     if rows:
         dataset = dataset_named(stores, diff.table)
         with invalidating(stores, dataset) as changed, stores.hot.transaction("write", diff.table) as connection:

@@ -12,9 +12,9 @@ from typing import Any
 import pyarrow as pa
 
 from tiering.ingest.platform import documents, state
-from tiering.ingest.platform.documents import NOT_SAME, Match
-from tiering.ingest.platform.plan.routes import DELETED_AT, NEWS, ROUTES, Route
-from tiering.ingest.platform.reading import Count, Progress, Reader, digest_of
+from tiering.ingest.platform.documents import NOT_SAME, DocumentMatch
+from tiering.ingest.platform.plan.routes import DELETED_AT, NEWS, ROUTES, CollectionRoute
+from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress, digest_of
 from tiering.ingest.platform.tables import compared, load_wanted
 from tiering.lifecycle import erased
 from tiering.lifecycle.plan.compliance import ErasureRegistry, subject_path
@@ -22,11 +22,11 @@ from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset, Form
 from tiering.stores.opening import Stores
 
-READ_ONLY = frozenset[Match]()
+READ_ONLY = frozenset[DocumentMatch]()
 
 
 @dataclass(frozen=True, slots=True)
-class Compared:
+class ComparisonResult:
     """The result of comparing a dataset with its source collections.
 
     Attributes:
@@ -42,17 +42,19 @@ class Compared:
     written: int = 0
 
 
-Result = tuple[list[Compared], list[Count]]
+Result = tuple[list[ComparisonResult], list[ConversionCounts]]
 """The comparison of each dataset, and the counts of each collection."""
 
 
-def sync(stores: Stores, reader: Reader, progress: Progress, wanted: frozenset[Match] = NOT_SAME) -> Result:
+def sync(
+    stores: Stores, reader: PlatformReader, progress: Progress, wanted: frozenset[DocumentMatch] = NOT_SAME
+) -> Result:
     """Write the rows whose comparison result is in `wanted`. Unless it is `READ_ONLY`, hold the migration lock."""
     if (registry := erased.registry(stores)).requests:
         datasets = {dataset.name: dataset for dataset in stores.policies.datasets if dataset.subject}
         reader = replace(reader, is_erased=partial(_is_erased, registry, datasets))
     present = {one.name for one in reader.platform.collections()}
-    routes = defaultdict[str, list[Route]](list)
+    routes = defaultdict[str, list[CollectionRoute]](list)
     for route in ROUTES:
         if route.collection in present:
             routes[route.dataset].append(route)
@@ -60,8 +62,8 @@ def sync(stores: Stores, reader: Reader, progress: Progress, wanted: frozenset[M
     found, counts = [], []
     for name, those in routes.items():
         dataset = dataset_named(stores, name)
-        ours = [Count(route.collection, name) for route in those]
-        source = _Source(reader, those, ours, progress, aside)
+        ours = [ConversionCounts(route.collection, name) for route in those]
+        source = _DatasetSource(reader, those, ours, progress, aside)
         of_form = _documents if dataset.form is Form.DOCUMENTS else _rows
         found.append(of_form(stores, dataset, source, wanted))
         counts += ours
@@ -70,9 +72,9 @@ def sync(stores: Stores, reader: Reader, progress: Progress, wanted: frozenset[M
     for one in state.compare(stores, rows, is_partial=reader.is_partial):
         missing, different = len(one.missing), len(one.different)
         if wanted:
-            found.append(Compared(one.table, one.expected, 0, written=state.write(stores, one, wanted)))
+            found.append(ComparisonResult(one.table, one.expected, 0, written=state.write(stores, one, wanted)))
         else:
-            found.append(Compared(one.table, one.expected, missing, different))
+            found.append(ComparisonResult(one.table, one.expected, missing, different))
     if aside:
         aside.flush()
     return found, counts + of_users
@@ -93,12 +95,12 @@ def _is_erased(registry: ErasureRegistry, datasets: Mapping[str, Dataset], name:
 
 
 @dataclass(frozen=True, slots=True)
-class _Source:
+class _DatasetSource:
     """The source collections of one dataset, read in sequence."""
 
-    reader: Reader
-    routes: list[Route]
-    counts: list[Count]
+    reader: PlatformReader
+    routes: list[CollectionRoute]
+    counts: list[ConversionCounts]
     progress: Progress
     aside: documents.SetAside | None
 
@@ -121,19 +123,21 @@ class _Source:
         """Return the earliest and latest timestamp, or None if there are no documents."""
         first = last = None
         for route in self.routes:
-            for _, adopted in self.reader.read(route, Count(route.collection, route.dataset), self.progress):
+            for _, adopted in self.reader.read(route, ConversionCounts(route.collection, route.dataset), self.progress):
                 at = adopted.values[time_field]
                 first, last = min(first or at, at), max(last or at, at)
         # MongoDB stores timestamps with millisecond precision.
         return (first.replace(microsecond=first.microsecond // 1000 * 1000), last) if first and last else None
 
 
-def _documents(stores: Stores, dataset: Dataset, source: _Source, wanted: frozenset[Match]) -> Compared:
+def _documents(
+    stores: Stores, dataset: Dataset, source: _DatasetSource, wanted: frozenset[DocumentMatch]
+) -> ComparisonResult:
     span = None
     if not source.reader.is_whole(source.routes):
         span = source.span(dataset.time_column)
         if span is None:
-            return Compared(dataset.name, 0, 0)
+            return ComparisonResult(dataset.name, 0, 0)
     existing = documents.read_digests(stores, dataset, span)
     is_news = NEWS in {route.collection for route in source.routes}
     chosen = source.once(source.reader.first_articles(existing, span) if is_news else {})
@@ -141,19 +145,21 @@ def _documents(stores: Stores, dataset: Dataset, source: _Source, wanted: frozen
     if wanted:
         written = documents.write(stores, dataset, made, existing, wanted)
         expected = sum(count.usable - count.twice for count in source.counts)
-        return Compared(dataset.name, expected, 0, written=written)
+        return ComparisonResult(dataset.name, expected, 0, written=written)
     found = documents.compare(dataset, made, existing)
-    return Compared(dataset.name, found.total(), found[Match.MISSING], found[Match.DIFFERENT])
+    return ComparisonResult(dataset.name, found.total(), found[DocumentMatch.MISSING], found[DocumentMatch.DIFFERENT])
 
 
-def _rows(stores: Stores, dataset: Dataset, source: _Source, wanted: frozenset[Match]) -> Compared:
+def _rows(
+    stores: Stores, dataset: Dataset, source: _DatasetSource, wanted: frozenset[DocumentMatch]
+) -> ComparisonResult:
     with compared(stores, dataset, ((_order(old), new) for _, old, new in source)) as comparison:
         if wanted:
-            written = load_wanted(comparison, stores, dataset, is_replacing=Match.DIFFERENT in wanted)
-            return Compared(dataset.name, comparison.rows, 0, written=written)
+            written = load_wanted(comparison, stores, dataset, is_replacing=DocumentMatch.DIFFERENT in wanted)
+            return ComparisonResult(dataset.name, comparison.rows, 0, written=written)
         differences = [comparison.differences() for _ in comparison.parts()]
         missing, different = (sum(counts) for counts in zip((0, 0), *differences, strict=True))
-        return Compared(dataset.name, comparison.rows, missing, different)
+        return ComparisonResult(dataset.name, comparison.rows, missing, different)
 
 
 def _order(document: dict[str, Any]) -> str:

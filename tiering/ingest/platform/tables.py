@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from tiering.ingest.files.api import load_file
 from tiering.ingest.platform.plan.values import jsonb_text
-from tiering.ingest.platform.stores.spool import Spool, open_spool
+from tiering.ingest.platform.stores.spool import SpoolTable, open_spool
 from tiering.model import Dataset
 from tiering.query.api import query
 from tiering.query.engine import literal, opened, quoted
@@ -43,10 +43,10 @@ def _text(value: Any) -> str | None:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-class Comparison:
+class RowComparison:
     """Compares spooled rows with a dataset's rows in all tiers. `types` maps its columns to PostgreSQL types."""
 
-    def __init__(self, engine: Any, stores: Stores, dataset: Dataset, types: dict[str, str], given: Spool) -> None:
+    def __init__(self, engine: Any, stores: Stores, dataset: Dataset, types: dict[str, str], given: SpoolTable) -> None:
         self._engine, self._stores, self._dataset, self._given = engine, stores, dataset, given
         self.types = types
         self.rows = 0
@@ -118,7 +118,7 @@ class Comparison:
 
 
 @contextmanager
-def compared(stores: Stores, dataset: Dataset, rows: Iterable[tuple[str, dict[str, Any]]]) -> Iterator[Comparison]:
+def compared(stores: Stores, dataset: Dataset, rows: Iterable[tuple[str, dict[str, Any]]]) -> Iterator[RowComparison]:
     """Spool rows as text and yield their comparison. Each item of `rows` is the value for `ORDER` and the row."""
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
         described = tables.described_columns(connection, tables.hot_parent(dataset))
@@ -126,10 +126,10 @@ def compared(stores: Stores, dataset: Dataset, rows: Iterable[tuple[str, dict[st
     with open_spool([*types, ORDER], stores.scratch_dir) as given:
         given.add((row[dataset.time_column], [*(_text(row.get(name)) for name in types), order]) for order, row in rows)
         with opened(stores, MEMORY, THREADS) as engine:
-            yield Comparison(engine, stores, dataset, types, given)
+            yield RowComparison(engine, stores, dataset, types, given)
 
 
-def load_wanted(comparison: Comparison, stores: Stores, dataset: Dataset, *, is_replacing: bool) -> int:
+def load_wanted(comparison: RowComparison, stores: Stores, dataset: Dataset, *, is_replacing: bool) -> int:
     """Load the missing rows, and if replacing the different ones, one transaction per part. Return their number."""
     loaded = 0
     with temporary_directory("tiering-adopt-part-", stores.scratch_dir) as private:

@@ -42,7 +42,7 @@ Progress = Callable[[str, int], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
+class SeedScale:
     """How much to generate: at least `rows` minute bars if given, or else `days` days or units per age range."""
 
     symbols: int = 20
@@ -57,7 +57,7 @@ class Scale:
 
 
 @dataclass(frozen=True, slots=True)
-class Seeded:
+class SeedResult:
     """What was added to one dataset."""
 
     dataset: str
@@ -67,8 +67,8 @@ class Seeded:
 
 
 def seed(
-    stores: Stores, now: datetime, scale: Scale, progress: Progress = lambda *_: None, data_class: str | None = None
-) -> list[Seeded]:
+    stores: Stores, now: datetime, scale: SeedScale, progress: Progress = lambda *_: None, data_class: str | None = None
+) -> list[SeedResult]:
     """Seed the state tables and every dataset that has a generator. Ages count back from `now`; no row is newer.
 
     Raises:
@@ -93,7 +93,7 @@ def seed(
     return done
 
 
-def units_of(dataset: Dataset, now: datetime, scale: Scale) -> list[Unit]:
+def units_of(dataset: Dataset, now: datetime, scale: SeedScale) -> list[Unit]:
     """List the units that seeding would fill in an empty dataset, oldest first."""
     if dataset.name in RECIPES:
         instants = [instant for instant, _ in RECIPES[dataset.name][0](dataset, now, scale)]
@@ -104,8 +104,8 @@ def units_of(dataset: Dataset, now: datetime, scale: Scale) -> list[Unit]:
 
 
 def seed_dataset(
-    stores: Stores, name: str, now: datetime, scale: Scale, progress: Progress = lambda *_: None
-) -> Seeded:
+    stores: Stores, name: str, now: datetime, scale: SeedScale, progress: Progress = lambda *_: None
+) -> SeedResult:
     """Seed one dataset, with one transaction per unit."""
     dataset = lifecycle.dataset_named(stores, name)
     if dataset.form is not Form.TABLE:
@@ -123,10 +123,10 @@ def seed_dataset(
     for unit, unit_periods in sorted(wanted.items()):
         chunks = (chunk for period in unit_periods for chunk in make(period, now, scale))
         rows += _load(stores, dataset, unit, chunks, progress)
-    return Seeded(name, len(wanted), len(by_unit) - len(wanted), rows)
+    return SeedResult(name, len(wanted), len(by_unit) - len(wanted), rows)
 
 
-def _seed_units(stores: Stores, dataset: Dataset, now: datetime, scale: Scale, progress: Progress) -> Seeded:
+def _seed_units(stores: Stores, dataset: Dataset, now: datetime, scale: SeedScale, progress: Progress) -> SeedResult:
     """Seed a dataset of documents or files, unit by unit, oldest first."""
     units = units_of(dataset, now, scale)
     taken = {residence.unit.begin for residence in lifecycle.survey(stores, dataset)[0]}
@@ -140,7 +140,7 @@ def _seed_units(stores: Stores, dataset: Dataset, now: datetime, scale: Scale, p
             added = documents.load_documents(stores, dataset, unit, now, counts, scale.seed)
         rows += added
         progress(dataset.name, added)
-    return Seeded(dataset.name, len(wanted), len(units) - len(wanted), rows)
+    return SeedResult(dataset.name, len(wanted), len(units) - len(wanted), rows)
 
 
 def _no_recipe(name: str) -> errors.NotFound:
@@ -172,7 +172,7 @@ def _rng(*words: object) -> np.random.Generator:
     return np.random.Generator(np.random.PCG64(zlib.crc32(repr(words).encode())))
 
 
-def _symbol_chunks(scale: Scale) -> Iterator[list[str]]:
+def _symbol_chunks(scale: SeedScale) -> Iterator[list[str]]:
     for first in range(0, scale.symbols, SYMBOLS_PER_CHUNK):
         yield [f"S{n:05d}" for n in range(first, min(first + SYMBOLS_PER_CHUNK, scale.symbols))]
 
@@ -201,14 +201,14 @@ def _instants(first: datetime, step: timedelta, count: int, repeats: int) -> pa.
 # -- market_bars: minute bars of trading sessions --------------------------------------------------------------
 
 
-def _bar_days(dataset: Dataset, now: datetime, scale: Scale) -> list[tuple[datetime, datetime]]:
+def _bar_days(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, datetime]]:
     days = scale.days
     if scale.rows is not None:
         days = plan.days_for_rows(scale.rows, scale.symbols, len(plan.age_ranges(dataset.policy, now)))
     return [(day, day) for day in plan.trading_days(dataset, now, days)]
 
 
-def _bars(day: datetime, now: datetime, scale: Scale) -> Iterator[pa.Table]:
+def _bars(day: datetime, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
     first = datetime.combine(day, plan.SESSION_BEGIN, UTC)
     minutes = min(plan.SESSION_MINUTES, (now - first) // timedelta(minutes=1) + 1)
     for symbols in _symbol_chunks(scale):
@@ -245,11 +245,11 @@ def _bars_of(symbols: list[str], first: datetime, minutes: int, seed_number: int
 # -- technical_indicators: hourly values of the same days -------------------------------------------------------
 
 
-def _indicator_days(dataset: Dataset, now: datetime, scale: Scale) -> list[tuple[datetime, datetime]]:
+def _indicator_days(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, datetime]]:
     return [(day, day) for day in plan.trading_days(dataset, now, scale.days)]
 
 
-def _indicators(day: datetime, now: datetime, scale: Scale) -> Iterator[pa.Table]:
+def _indicators(day: datetime, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
     first = datetime.combine(day, plan.SESSION_BEGIN, UTC)
     hours = min(HOURS, (now - first) // timedelta(hours=1) + 1)
     for symbols in _symbol_chunks(scale):
@@ -273,11 +273,11 @@ def _indicators(day: datetime, now: datetime, scale: Scale) -> Iterator[pa.Table
 # -- financial_statements: one per symbol and quarter -----------------------------------------------------------
 
 
-def _quarters(dataset: Dataset, now: datetime, scale: Scale) -> list[tuple[datetime, tuple[date, datetime]]]:
+def _quarters(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, tuple[date, datetime]]]:
     return [(published, (quarter.date(), published)) for quarter, published in plan.report_dates(dataset, now)]
 
 
-def _statements(period: tuple[date, datetime], now: datetime, scale: Scale) -> Iterator[pa.Table]:
+def _statements(period: tuple[date, datetime], now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
     quarter, published = period
     for symbols in _symbol_chunks(scale):
         rng = _rng("statements", scale.seed, quarter, symbols[0])
@@ -305,15 +305,15 @@ def _statements(period: tuple[date, datetime], now: datetime, scale: Scale) -> I
 # -- user_activity, audit_log --------------------------------------------------------------------------------
 
 
-def _units(dataset: Dataset, now: datetime, scale: Scale) -> list[tuple[datetime, Unit]]:
+def _units(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, Unit]]:
     return [(bounds[0], Unit(dataset.name, *bounds)) for bounds in plan.sample_units(dataset, now, scale.days)]
 
 
-def _activity(unit: Unit, now: datetime, scale: Scale) -> Iterator[pa.Table]:
+def _activity(unit: Unit, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
     return users.activity(unit, now, scale.users, scale.seed)
 
 
-def _audit_log(unit: Unit, now: datetime, scale: Scale) -> Iterator[pa.Table]:
+def _audit_log(unit: Unit, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
     return users.audit_log(unit, now, scale.users, scale.seed)
 
 

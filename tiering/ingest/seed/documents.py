@@ -12,7 +12,7 @@ from io import BytesIO
 from random import Random
 
 from tiering import errors
-from tiering.ingest.seed.samples import SHAPES, Document, Sampler
+from tiering.ingest.seed.samples import SHAPES, Document, DocumentSampler
 from tiering.lifecycle.documents import places
 from tiering.model import Dataset, Unit
 from tiering.stores.bson.encode import encode_documents
@@ -56,7 +56,7 @@ def make_document(
     end = min(unit.end, now + MS)
     at = end - MS if number == 0 else unit.begin + rng.randrange(max(1, (end - unit.begin) // MS)) * MS
     make, _ = SHAPES[dataset.name]
-    return {"_id": hashlib.sha256(name.encode()).digest()[:12]} | make(Sampler(rng, at, number, *counts))
+    return {"_id": hashlib.sha256(name.encode()).digest()[:12]} | make(DocumentSampler(rng, at, number, *counts))
 
 
 def load_files(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, seed: int) -> int:

@@ -27,7 +27,7 @@ DEPTHS = ("快速", "标准", "深度")
 
 
 @dataclass(frozen=True, slots=True)
-class Sampler:
+class DocumentSampler:
     """The inputs of one document: its generator, time and number in its unit, and the counts of symbols and users."""
 
     rng: Random
@@ -65,7 +65,7 @@ def user_name(number: int) -> str:
     return f"user-{number:05d}"
 
 
-def news(draw: Sampler) -> Document:
+def news(draw: DocumentSampler) -> Document:
     """An article of 1 to 4 KB. General market news has no symbol."""
     scores: list[float | Decimal] = [round(draw.rng.uniform(-1, 1), 3), 0, 1, Decimal("0.25")]
     score = draw.rng.choice(scores)
@@ -94,7 +94,7 @@ def news(draw: Sampler) -> Document:
     return article
 
 
-def social_post(draw: Sampler) -> Document:
+def social_post(draw: DocumentSampler) -> Document:
     """A post, with its author and engagement as subdocuments."""
     likes: Any = draw.rng.choice([draw.rng.randrange(5000), float(draw.rng.randrange(100)), 2**33])
     return {
@@ -125,7 +125,7 @@ def social_post(draw: Sampler) -> Document:
     }
 
 
-def social_sentiment(draw: Sampler) -> Document:
+def social_sentiment(draw: DocumentSampler) -> Document:
     """A symbol's sentiment on one platform over 15 minutes."""
     return {
         "symbol": draw.symbol,
@@ -137,7 +137,7 @@ def social_sentiment(draw: Sampler) -> Document:
     }
 
 
-def analysis_session(draw: Sampler) -> Document:
+def analysis_session(draw: DocumentSampler) -> Document:
     """An analysis session. A running session has no completion time."""
     is_done = draw.chance(0.8)
     progress: Any = 100 if is_done else round(draw.rng.uniform(0, 99), 1)
@@ -153,7 +153,7 @@ def analysis_session(draw: Sampler) -> Document:
     return session | ({"completed_at": draw.at + timedelta(minutes=7)} if is_done else {})
 
 
-def analysis_result(draw: Sampler) -> Document:
+def analysis_result(draw: DocumentSampler) -> Document:
     """An analysis result. Its decision is a subdocument whose target price varies in type."""
     price = round(draw.rng.uniform(5, 500), 2)
     targets: tuple[Any, ...] = (price, int(price), Decimal(f"{price:.2f}"), None, f"{price}元")
@@ -177,7 +177,7 @@ def analysis_result(draw: Sampler) -> Document:
     }
 
 
-def research_report(draw: Sampler) -> Document:
+def research_report(draw: DocumentSampler) -> Document:
     """A report of 20 to 80 KB: sections of Markdown."""
     size = draw.rng.randrange(6_000, 24_000) // len(SECTIONS)
     return {
@@ -194,7 +194,7 @@ def research_report(draw: Sampler) -> Document:
     }
 
 
-def trading_signal(draw: Sampler) -> Document:
+def trading_signal(draw: DocumentSampler) -> Document:
     """A signal; prices keep the type of the feed they came from."""
     prices: tuple[Any, ...] = (Decimal("12.3400"), 12.34, 12, "12.34", {"low": 12.0, "high": 12.5})
     return {
@@ -207,7 +207,7 @@ def trading_signal(draw: Sampler) -> Document:
     }
 
 
-SHAPES: dict[str, tuple[Callable[[Sampler], Document], float]] = {
+SHAPES: dict[str, tuple[Callable[[DocumentSampler], Document], float]] = {
     "news": (news, 0.5),
     "social_posts": (social_post, 1.0),
     "social_sentiment": (social_sentiment, 0.5),

@@ -7,6 +7,6 @@ combines both into one validation result. `trial.py` refuses the suites that can
 
 from tiering.lifecycle.checkpoints.gx import prepare
 from tiering.lifecycle.checkpoints.in_sql import run_checkpoint
-from tiering.lifecycle.checkpoints.report import CheckpointFailed, CheckpointReport, Failure
+from tiering.lifecycle.checkpoints.report import CheckpointFailed, CheckpointReport, RuleFailure
 
-__all__ = ["CheckpointFailed", "CheckpointReport", "Failure", "prepare", "run_checkpoint"]
+__all__ = ["CheckpointFailed", "CheckpointReport", "RuleFailure", "prepare", "run_checkpoint"]

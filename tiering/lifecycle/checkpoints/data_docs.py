@@ -20,7 +20,7 @@ Json = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Section:
+class PageSection:
     """The expectations about one column, or about the table. `title` is text, and `body` is HTML."""
 
     title: str
@@ -45,21 +45,23 @@ def render_overview(validation: Json) -> str:
     return markup.write(overview["content_blocks"][1:])  # the first block links to files of a static site
 
 
-def render_results(results: Iterable[Json]) -> list[Section]:
+def render_results(results: Iterable[Json]) -> list[PageSection]:
     """Render the results of expectations as a table for each column."""
     gx.prepare()
     heads = ("Status", "Expectation", "Observed Value")
     return [
-        Section(title, markup.table(heads, map(_result_row, group), "results"), sum(not r["success"] for r in group))
+        PageSection(
+            title, markup.table(heads, map(_result_row, group), "results"), sum(not r["success"] for r in group)
+        )
         for title, group in _by_column(results, lambda result: result["expectation_config"])
     ]
 
 
-def render_expectations(expectations: Iterable[Json]) -> list[Section]:
+def render_expectations(expectations: Iterable[Json]) -> list[PageSection]:
     """Render the expectations of a suite as a list for each column."""
     gx.prepare()
     return [
-        Section(title, f"<ul>{''.join(f'<li>{_expectation(one)}</li>' for one in group)}</ul>")
+        PageSection(title, f"<ul>{''.join(f'<li>{_expectation(one)}</li>' for one in group)}</ul>")
         for title, group in _by_column(expectations, lambda expectation: expectation)
     ]
 

@@ -26,14 +26,20 @@ from tiering.lifecycle.checkpoints.plan import (
     INTEGERS,
     TIMES,
     Bounds,
-    Check,
-    Counts,
-    Missing,
-    Operation,
+    CheckCounts,
+    CheckOperation,
+    CompiledCheck,
+    NullHandling,
     UnitChecks,
     integer_range,
 )
-from tiering.lifecycle.checkpoints.report import SAMPLE_VALUE_MAX, SAMPLES_MAX, CheckpointReport, Measured, build_report
+from tiering.lifecycle.checkpoints.report import (
+    SAMPLE_VALUE_MAX,
+    SAMPLES_MAX,
+    CheckpointReport,
+    UnitMeasurements,
+    build_report,
+)
 from tiering.model import Column, Dataset, Form, Kind
 from tiering.policy.spans import EPOCH
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX
@@ -45,24 +51,24 @@ _VIOLATED_BY = {">": pc.less_equal, ">=": pc.less, "<": pc.greater_equal, "<=": 
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
 
 
-def can_evaluate(check: Check, dataset: Dataset) -> bool:
+def can_evaluate(check: CompiledCheck, dataset: Dataset) -> bool:
     """Return whether Arrow gives the result that Great Expectations gives for this dataset."""
     operation, columns = check.operation, check.columns
-    if operation in (Operation.NULL, Operation.ROW_COUNT, Operation.EXISTS):
+    if operation in (CheckOperation.NULL, CheckOperation.ROW_COUNT, CheckOperation.EXISTS):
         return True
-    if operation is Operation.UNIQUE:  # the caller guarantees the key
+    if operation is CheckOperation.UNIQUE:  # the caller guarantees the key
         return set(check.expectation.columns) >= ({"_id"} if dataset.form is Form.DOCUMENTS else set(dataset.key))
     if any(column.kind is Kind.EXACT_TEXT or column.precision > DECIMAL64_DIGITS_MAX for column in columns):
         return False
-    if operation is Operation.REGEX:  # PostgreSQL and each version of pandas have their own dialects
+    if operation is CheckOperation.REGEX:  # PostgreSQL and each version of pandas have their own dialects
         return False
-    if operation is Operation.LIKE:
+    if operation is CheckOperation.LIKE:
         return "\\" not in check.operand
-    if operation is Operation.PAIR:
+    if operation is CheckOperation.PAIR:
         kinds = {(column.kind, column.scale) for column in columns}
         return len(kinds) == 1 or all(column.kind in (*INTEGERS, *FLOATS) for column in columns)
     # PostgreSQL computes these two in single precision.
-    return not (operation in (Operation.IN_SET, Operation.SUM) and columns[0].kind is Kind.FLOAT4)
+    return not (operation in (CheckOperation.IN_SET, CheckOperation.SUM) and columns[0].kind is Kind.FLOAT4)
 
 
 class ArrowValidator:
@@ -70,7 +76,7 @@ class ArrowValidator:
 
     def __init__(self, checks: UnitChecks, guaranteed: Collection[str] = ()) -> None:
         self._checks, self._guaranteed, self._joint = checks, guaranteed, checks.joint_rules()
-        self._counts = {check: Counts() for check in checks.compiled}
+        self._counts = {check: CheckCounts() for check in checks.compiled}
         self._statistics = {check: _Statistic(check) for check in checks.compiled if check.operation in AGGREGATES}
         self._violations = Counter(dict.fromkeys(self._joint, 0))
         others = [one.to_json() for one in checks.in_gx]
@@ -81,7 +87,7 @@ class ArrowValidator:
         """Count the unexpected and missing rows of a batch, and keep the first unexpected ones."""
         began = time.perf_counter()
         self.row_count += rows.num_rows
-        masks: dict[Check, Mask] = {}
+        masks: dict[CompiledCheck, Mask] = {}
         for check, counts in self._counts.items():
             arrays = [rows.column(column.name) for column in check.columns]
             if check in self._statistics:
@@ -107,20 +113,20 @@ class ArrowValidator:
         for check, statistic in self._statistics.items():
             self._counts[check].observed = statistic.value()
         from_gx = self._in_gx.results() if self._in_gx else []
-        measured = Measured(self.row_count, self._counts, dict(self._violations), from_gx)
+        measured = UnitMeasurements(self.row_count, self._counts, dict(self._violations), from_gx)
         return build_report(self._checks, measured, stage, began)
 
 
-def unexpected_rows(check: Check, arrays: Sequence[pa.Array]) -> Mask:
+def unexpected_rows(check: CompiledCheck, arrays: Sequence[pa.Array]) -> Mask:
     """Mark the rows that do not meet a condition. `arrays` are the check's columns."""
     array, operation = arrays[0], check.operation
-    if operation is Operation.NULL:
+    if operation is CheckOperation.NULL:
         return _marks(array.is_valid()) if not check.is_negated else array.is_null() if array.null_count else None
-    if operation is Operation.PAIR:
+    if operation is CheckOperation.PAIR:
         return _unexpected_pairs(check, arrays)
-    if operation is Operation.BETWEEN:
+    if operation is CheckOperation.BETWEEN:
         return _outside(array, check.columns[0], check.bounds)
-    if operation is Operation.LENGTH:
+    if operation is CheckOperation.LENGTH:
         return _per_value(array, lambda texts: _outside_range(pc.utf8_length(texts), *integer_range(check.bounds)))
 
     def unexpected(values: pa.Array) -> Mask:
@@ -145,15 +151,15 @@ def _count(mask: Mask) -> int:
     return 0 if mask is None else int(mask.true_count)
 
 
-def _count_missing(check: Check, arrays: Sequence[pa.Array]) -> int:
+def _count_missing(check: CompiledCheck, arrays: Sequence[pa.Array]) -> int:
     with_nulls = [array for array in arrays if array.null_count]
-    if check.missing is Missing.NONE or not with_nulls:
+    if check.missing is NullHandling.NONE or not with_nulls:
         return 0
-    if check.missing is Missing.ALL and len(with_nulls) < len(arrays):
+    if check.missing is NullHandling.ALL and len(with_nulls) < len(arrays):
         return 0
     if len(with_nulls) == 1:
         return int(with_nulls[0].null_count)
-    combine = pc.and_ if check.missing is Missing.ALL else pc.or_
+    combine = pc.and_ if check.missing is NullHandling.ALL else pc.or_
     return _count(functools.reduce(combine, (array.is_null() for array in with_nulls)))
 
 
@@ -165,9 +171,9 @@ def _per_value(array: pa.Array, test: Callable[[pa.Array], Mask]) -> Mask:
     return None if marks is None else _marks(marks.take(array.indices))
 
 
-def _matches(check: Check, values: pa.Array) -> pa.BooleanArray:
+def _matches(check: CompiledCheck, values: pa.Array) -> pa.BooleanArray:
     column, operand = check.columns[0], check.operand
-    if check.operation is Operation.LIKE:
+    if check.operation is CheckOperation.LIKE:
         return pc.match_like(values, operand)
     if column.kind in FLOATS:  # adding zero turns -0.0 into 0.0, which Arrow would tell apart
         values, operand = pc.add(values, 0.0), [float(one) + 0.0 for one in operand]
@@ -197,7 +203,7 @@ def _outside_range(integers: pa.Array, lowest: int | None, highest: int | None) 
     return union([below, above])
 
 
-def _unexpected_pairs(check: Check, arrays: Sequence[pa.Array]) -> Mask:
+def _unexpected_pairs(check: CompiledCheck, arrays: Sequence[pa.Array]) -> Mask:
     a, b = (one.dictionary_decode() if isinstance(one, pa.DictionaryArray) else _numbers(one) for one in arrays)
     has_floats = any(column.kind in FLOATS for column in check.columns)
     if has_floats:
@@ -208,9 +214,9 @@ def _unexpected_pairs(check: Check, arrays: Sequence[pa.Array]) -> Mask:
         flags = [pc.is_nan(one).cast(pa.int8()) for one in (a, b)]
         by_flags = pc.not_equal(*flags) if check.operand == "=" else _VIOLATED_BY[check.operand](*flags)
         unexpected = pc.if_else(has_nan, by_flags, unexpected)
-    if check.operand != "=" or check.missing is Missing.ANY:
+    if check.operand != "=" or check.missing is NullHandling.ANY:
         return _marks(unexpected)
-    lacks_a_value = pc.xor if check.missing is Missing.ALL else pc.or_
+    lacks_a_value = pc.xor if check.missing is NullHandling.ALL else pc.or_
     return union([unexpected, lacks_a_value(a.is_null(), b.is_null())])
 
 
@@ -226,7 +232,7 @@ def _numbers(array: pa.Array) -> pa.Array:
 class _Statistic:
     """The minimum, maximum, mean or sum of a column, accumulated over batches. Only doubles are rounded."""
 
-    def __init__(self, check: Check) -> None:
+    def __init__(self, check: CompiledCheck) -> None:
         self._operation, (self._column,) = check.operation, check.columns
         self._total: Any = None
         self._count, self._has_nan = 0, False
@@ -241,8 +247,8 @@ class _Statistic:
             if nans == count:
                 return
         combine: Callable[[list[Any]], Any]
-        if self._operation in (Operation.MIN, Operation.MAX):
-            extreme, combine = (pc.min, min) if self._operation is Operation.MIN else (pc.max, max)
+        if self._operation in (CheckOperation.MIN, CheckOperation.MAX):
+            extreme, combine = (pc.min, min) if self._operation is CheckOperation.MIN else (pc.max, max)
             part = extreme(numbers).as_py()
         elif self._column.kind in FLOATS:
             part, combine = pc.sum(numbers).as_py(), sum
@@ -251,11 +257,11 @@ class _Statistic:
         self._total = part if self._total is None else combine([self._total, part])
 
     def value(self) -> float | None:
-        if self._total is None or (self._has_nan and self._operation is not Operation.MIN):
+        if self._total is None or (self._has_nan and self._operation is not CheckOperation.MIN):
             return math.nan if self._has_nan else None
-        if self._column.kind is Kind.FLOAT4 and self._operation is not Operation.MEAN:
+        if self._column.kind is Kind.FLOAT4 and self._operation is not CheckOperation.MEAN:
             return float(pa.scalar(self._total, pa.float32()).cast(pa.string()).as_py())  # as PostgreSQL prints it
-        divisor = 10**self._column.scale * (self._count if self._operation is Operation.MEAN else 1)
+        divisor = 10**self._column.scale * (self._count if self._operation is CheckOperation.MEAN else 1)
         return self._total / divisor if divisor > 1 else self._total  # type: ignore[no-any-return]
 
 

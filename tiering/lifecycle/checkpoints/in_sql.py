@@ -22,17 +22,23 @@ from tiering.lifecycle.checkpoints import in_gx
 from tiering.lifecycle.checkpoints.plan import (
     AGGREGATES,
     INTEGERS,
-    Check,
-    Counts,
-    Missing,
-    Operation,
+    CheckCounts,
+    CheckOperation,
+    CompiledCheck,
+    NullHandling,
     UnitChecks,
     decimal_of,
     integer_range,
     plan_checks,
     result_of,
 )
-from tiering.lifecycle.checkpoints.report import SAMPLE_VALUE_MAX, SAMPLES_MAX, CheckpointReport, Measured, build_report
+from tiering.lifecycle.checkpoints.report import (
+    SAMPLE_VALUE_MAX,
+    SAMPLES_MAX,
+    CheckpointReport,
+    UnitMeasurements,
+    build_report,
+)
 from tiering.model import Column, Dataset, Kind, Unit
 from tiering.policy.suites import KEY_UNIQUE
 from tiering.stores.postgres.connection import execute, fetch, mapped, names
@@ -43,10 +49,10 @@ SELECTED_MAX = 1500
 
 _VIOLATED_BY = {">": "<=", ">=": "<", "<": ">=", "<=": ">"}
 _STATISTICS = {
-    Operation.MIN: "min({})",
-    Operation.MAX: "max({})",
-    Operation.MEAN: "avg(1.0 * {})",
-    Operation.SUM: "sum({})",
+    CheckOperation.MIN: "min({})",
+    CheckOperation.MAX: "max({})",
+    CheckOperation.MEAN: "avg(1.0 * {})",
+    CheckOperation.SUM: "sum({})",
 }
 _COUNT = sql.SQL("count(*)")
 
@@ -79,7 +85,7 @@ def run_checkpoint(
         for check in checks.compiled:
             counts = measured.counts[check]
             is_guaranteed = has_unique_key and set(check.expectation.columns) >= set(dataset.key)
-            if check.operation is Operation.UNIQUE and not is_guaranteed:
+            if check.operation is CheckOperation.UNIQUE and not is_guaranteed:
                 counts.unexpected, values = _count_duplicates(connection, relation, check)
                 if check.expectation.rule == KEY_UNIQUE:  # messages count the rows that must be removed
                     measured.violations[KEY_UNIQUE] = counts.unexpected - values
@@ -93,9 +99,9 @@ def run_checkpoint(
 
 def _scan_or_delegate(
     connection: Connection, relation: sql.Composable, checks: UnitChecks
-) -> tuple[UnitChecks, Measured]:
+) -> tuple[UnitChecks, UnitMeasurements]:
     """Scan the unit. If a sum overflows, leave the sums to Great Expectations, which fails only the one concerned."""
-    sums = [check for check in checks.compiled if check.operation in (Operation.MEAN, Operation.SUM)]
+    sums = [check for check in checks.compiled if check.operation in (CheckOperation.MEAN, CheckOperation.SUM)]
     if sums:
         execute(connection, "SAVEPOINT checkpoint_scan")
         try:
@@ -108,12 +114,12 @@ def _scan_or_delegate(
     return checks, _scan(connection, relation, checks)
 
 
-def _scan(connection: Connection, relation: sql.Composable, checks: UnitChecks) -> Measured:
+def _scan(connection: Connection, relation: sql.Composable, checks: UnitChecks) -> UnitMeasurements:
     conditions = {check: test for check in checks.compiled if check.is_per_row and (test := _unexpected(check))}
     strict = [check for check in conditions if check.mostly == 1 and check.expectation.is_critical]
     joint = {rule: [one for one in members if one in conditions] for rule, members in checks.joint_rules().items()}
 
-    def count_any(members: Iterable[Check]) -> sql.Composable:
+    def count_any(members: Iterable[CompiledCheck]) -> sql.Composable:
         return _count_where(_any([conditions[check] for check in members]))
 
     first: dict[object, sql.Composable] = {"rows": _COUNT, "strict": _count_where(_any_unexpected(strict))}
@@ -123,39 +129,39 @@ def _scan(connection: Connection, relation: sql.Composable, checks: UnitChecks) 
             (second if check in strict else first)["unexpected", check] = count_any([check])
         if check.operation in AGGREGATES:
             first["observed", check] = sql.SQL(_STATISTICS[check.operation]).format(_name(check.columns[0]))
-        elif check.operation is not Operation.EXISTS and (missing := _missing(check)):
+        elif check.operation is not CheckOperation.EXISTS and (missing := _missing(check)):
             first["missing", check] = _count_where(missing)
     for rule, members in joint.items():
         (second if all(check in strict for check in members) else first)["rule", rule] = count_any(members)
     found = _select(connection, relation, first)
     found |= _select(connection, relation, second) if found["strict"] else {}
     counts = {
-        check: Counts(
+        check: CheckCounts(
             unexpected=found.get(("unexpected", check), 0),
             missing=found.get(("missing", check), 0),
             observed=_plain(found.get(("observed", check))),
         )
         for check in checks.compiled
     }
-    return Measured(found["rows"], counts, {rule: found.get(("rule", rule), 0) for rule in joint})
+    return UnitMeasurements(found["rows"], counts, {rule: found.get(("rule", rule), 0) for rule in joint})
 
 
-def _any_unexpected(checks: Sequence[Check]) -> sql.Composable:
+def _any_unexpected(checks: Sequence[CompiledCheck]) -> sql.Composable:
     """Build the condition for a row that breaks any of the checks, without the comparisons that others imply.
 
     If a ≥ b is checked, a lower bound of b is one of a, and an upper bound of a is one of b, unless a value is NULL.
     For price bars, this saves six of fifteen numeric comparisons, which more than pays for counting the NULLs.
     """
-    ranges = [check for check in checks if check.operation is Operation.BETWEEN]
+    ranges = [check for check in checks if check.operation is CheckOperation.BETWEEN]
     bounds = {(one.columns[0], *bound): replace(one, bounds=(bound,)) for one in ranges for bound in one.bounds}
     implied_by: dict[tuple[Column, str, Any], tuple[Column, str, Any]] = {}
-    for a, b in (one.columns for one in checks if one.operation is Operation.PAIR):
+    for a, b in (one.columns for one in checks if one.operation is CheckOperation.PAIR):
         for bound in bounds if a.pg_type == b.pg_type else ():
             column, sign, value = bound
             implied, source = (a, (b, sign, value)) if ">" in sign else (b, (a, sign, value))
             if column is implied and source in bounds and source not in implied_by and bound not in implied_by.values():
                 implied_by[bound] = source
-    conditions = [_unexpected(check) for check in checks if check.operation is not Operation.BETWEEN]
+    conditions = [_unexpected(check) for check in checks if check.operation is not CheckOperation.BETWEEN]
     for bound, check in bounds.items():
         if (condition := _unexpected(check)) and bound in implied_by:
             condition = sql.SQL("({} IS NULL AND {})").format(_name(implied_by[bound][0]), condition)
@@ -178,52 +184,52 @@ def _plain(value: Any) -> Any:
     return float(value) if isinstance(value, Decimal) else value
 
 
-def _missing(check: Check) -> sql.Composable | None:
+def _missing(check: CompiledCheck) -> sql.Composable | None:
     """Build the condition for a missing row; None if NOT NULL constraints rule one out. It is cheaper than count(c)."""
     nulls = [sql.SQL("{} IS NULL").format(_name(column)) for column in check.columns if column.nullable]
-    if check.missing is Missing.NONE or not nulls:
+    if check.missing is NullHandling.NONE or not nulls:
         return None
-    if check.missing is Missing.ANY:
+    if check.missing is NullHandling.ANY:
         return _any(nulls)
     return sql.SQL(" AND ").join(nulls) if len(nulls) == len(check.columns) else None
 
 
-def _unexpected(check: Check) -> sql.Composable | None:
+def _unexpected(check: CompiledCheck) -> sql.Composable | None:
     """Build the condition for an unexpected row; None if there can be none. It is unknown for a missing row."""
     column, name = check.columns[0], _name(check.columns[0])
-    if check.operation is Operation.NULL:
+    if check.operation is CheckOperation.NULL:
         if check.is_negated and not column.nullable:
             return None
         return sql.SQL("{} IS NULL" if check.is_negated else "{} IS NOT NULL").format(name)
-    if check.operation is Operation.PAIR:
+    if check.operation is CheckOperation.PAIR:
         return _unexpected_pair(check)
-    if check.operation in (Operation.BETWEEN, Operation.LENGTH):
+    if check.operation in (CheckOperation.BETWEEN, CheckOperation.LENGTH):
         bounds = check.bounds
         if column.kind in INTEGERS:  # with a fraction as the bound, each value would be converted to numeric
             bounds = tuple(
                 pair for pair in zip((">=", "<="), integer_range(bounds), strict=True) if pair[1] is not None
             )
-        value = sql.SQL("length({})").format(name) if check.operation is Operation.LENGTH else name
+        value = sql.SQL("length({})").format(name) if check.operation is CheckOperation.LENGTH else name
         tests = [sql.SQL(f"{{}} {_VIOLATED_BY[sign]} {{}}").format(value, _literal(at, column)) for sign, at in bounds]
         return _any(tests) if tests else None
-    if check.operation is Operation.IN_SET:
+    if check.operation is CheckOperation.IN_SET:
         values = [int(one) if isinstance(one, Decimal) and one == int(one) else one for one in check.operand]
         matches = sql.SQL("{} IN ({})").format(name, sql.SQL(", ").join(map(sql.Literal, values)))
     else:
-        template = "{} ~ {}" if check.operation is Operation.REGEX else "{} LIKE {}"
+        template = "{} ~ {}" if check.operation is CheckOperation.REGEX else "{} LIKE {}"
         matches = sql.SQL(template).format(name, sql.Literal(check.operand))
     return matches if check.is_negated else sql.SQL("NOT ({})").format(matches)
 
 
-def _unexpected_pair(check: Check) -> sql.Composable:
+def _unexpected_pair(check: CompiledCheck) -> sql.Composable:
     """An order is unknown if one value is NULL, but Great Expectations counts such a pair as unequal."""
     if check.operand != "=":
         template = f"{{a}} {_VIOLATED_BY[check.operand]} {{b}}"
     else:
         template = {
-            Missing.ANY: "{a} <> {b}",
-            Missing.ALL: "{a} IS DISTINCT FROM {b}",
-            Missing.NONE: "({a} = {b}) IS NOT TRUE",
+            NullHandling.ANY: "{a} <> {b}",
+            NullHandling.ALL: "{a} IS DISTINCT FROM {b}",
+            NullHandling.NONE: "({a} = {b}) IS NOT TRUE",
         }[check.missing]
     return sql.SQL(template).format(a=_name(check.columns[0]), b=_name(check.columns[1]))
 
@@ -237,7 +243,7 @@ def _literal(bound: Any, column: Column) -> sql.Composable:
     return sql.Literal(decimal_of(bound))
 
 
-def _count_duplicates(connection: Connection, relation: sql.Composable, check: Check) -> tuple[int, int]:
+def _count_duplicates(connection: Connection, relation: sql.Composable, check: CompiledCheck) -> tuple[int, int]:
     """Return the number of rows whose values occur more than once, and the number of those values."""
     statement = sql.SQL(
         """SELECT coalesce(sum(n), 0)::bigint, count(*)
@@ -249,17 +255,17 @@ def _count_duplicates(connection: Connection, relation: sql.Composable, check: C
     return rows, values
 
 
-def _complete(check: Check) -> sql.Composable:
+def _complete(check: CompiledCheck) -> sql.Composable:
     """Great Expectations finds duplicates with a join, which a row with a NULL never satisfies."""
     return sql.SQL(" AND ").join(sql.SQL("{} IS NOT NULL").format(_name(column)) for column in check.columns)
 
 
 def _samples(
-    connection: Connection, relation: sql.Composable, check: Check, columns: Sequence[Column]
+    connection: Connection, relation: sql.Composable, check: CompiledCheck, columns: Sequence[Column]
 ) -> list[dict[str, str | None]]:
     """Fetch a few unexpected rows. Values are cast to text, because not all of them convert to Python."""
     shown = [column.name for column in columns]
-    if check.operation is Operation.UNIQUE:
+    if check.operation is CheckOperation.UNIQUE:
         template = """(SELECT DISTINCT ON ({tested}) * FROM (
                            SELECT {shown}, count(*) OVER (PARTITION BY {tested}) AS rows_of_key FROM {} WHERE {}
                        ) AS counted WHERE rows_of_key > 1) AS twice"""

@@ -31,7 +31,7 @@ _PADDED_OR_CASELESS = re.compile(r"character\(\d+\)|bpchar|(.+\.)?citext")
 _ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d{1,6})?)?(Z|[+-]\d\d:\d\d)?)?")
 
 
-class Operation(StrEnum):
+class CheckOperation(StrEnum):
     """What a check computes."""
 
     BETWEEN = "between"
@@ -50,38 +50,38 @@ class Operation(StrEnum):
     EXISTS = "exists"
 
 
-AGGREGATES = (Operation.MIN, Operation.MAX, Operation.MEAN, Operation.SUM)
+AGGREGATES = (CheckOperation.MIN, CheckOperation.MAX, CheckOperation.MEAN, CheckOperation.SUM)
 """The statistics of one column."""
-_NOT_PER_ROW = (*AGGREGATES, Operation.ROW_COUNT, Operation.EXISTS, Operation.UNIQUE)
+_NOT_PER_ROW = (*AGGREGATES, CheckOperation.ROW_COUNT, CheckOperation.EXISTS, CheckOperation.UNIQUE)
 
-COMPILED: dict[str, tuple[Operation, Mapping[str, Any]]] = {
-    "expect_column_values_to_be_between": (Operation.BETWEEN, {}),
-    "expect_column_values_to_be_null": (Operation.NULL, {}),
-    "expect_column_values_to_not_be_null": (Operation.NULL, {"is_negated": True}),
-    "expect_column_values_to_be_in_set": (Operation.IN_SET, {}),
-    "expect_column_values_to_not_be_in_set": (Operation.IN_SET, {"is_negated": True}),
-    "expect_column_value_lengths_to_be_between": (Operation.LENGTH, {}),
-    "expect_column_value_lengths_to_equal": (Operation.LENGTH, {}),
-    "expect_column_values_to_match_regex": (Operation.REGEX, {}),
-    "expect_column_values_to_not_match_regex": (Operation.REGEX, {"is_negated": True}),
-    "expect_column_values_to_match_like_pattern": (Operation.LIKE, {}),
-    "expect_column_values_to_not_match_like_pattern": (Operation.LIKE, {"is_negated": True}),
-    "expect_column_pair_values_a_to_be_greater_than_b": (Operation.PAIR, {}),
-    "expect_column_pair_values_to_be_equal": (Operation.PAIR, {}),
-    "expect_column_values_to_be_unique": (Operation.UNIQUE, {}),
-    "expect_compound_columns_to_be_unique": (Operation.UNIQUE, {}),
-    "expect_column_min_to_be_between": (Operation.MIN, {}),
-    "expect_column_max_to_be_between": (Operation.MAX, {}),
-    "expect_column_mean_to_be_between": (Operation.MEAN, {}),
-    "expect_column_sum_to_be_between": (Operation.SUM, {}),
-    "expect_table_row_count_to_be_between": (Operation.ROW_COUNT, {}),
-    "expect_table_row_count_to_equal": (Operation.ROW_COUNT, {}),
-    "expect_column_to_exist": (Operation.EXISTS, {}),
+COMPILED: dict[str, tuple[CheckOperation, Mapping[str, Any]]] = {
+    "expect_column_values_to_be_between": (CheckOperation.BETWEEN, {}),
+    "expect_column_values_to_be_null": (CheckOperation.NULL, {}),
+    "expect_column_values_to_not_be_null": (CheckOperation.NULL, {"is_negated": True}),
+    "expect_column_values_to_be_in_set": (CheckOperation.IN_SET, {}),
+    "expect_column_values_to_not_be_in_set": (CheckOperation.IN_SET, {"is_negated": True}),
+    "expect_column_value_lengths_to_be_between": (CheckOperation.LENGTH, {}),
+    "expect_column_value_lengths_to_equal": (CheckOperation.LENGTH, {}),
+    "expect_column_values_to_match_regex": (CheckOperation.REGEX, {}),
+    "expect_column_values_to_not_match_regex": (CheckOperation.REGEX, {"is_negated": True}),
+    "expect_column_values_to_match_like_pattern": (CheckOperation.LIKE, {}),
+    "expect_column_values_to_not_match_like_pattern": (CheckOperation.LIKE, {"is_negated": True}),
+    "expect_column_pair_values_a_to_be_greater_than_b": (CheckOperation.PAIR, {}),
+    "expect_column_pair_values_to_be_equal": (CheckOperation.PAIR, {}),
+    "expect_column_values_to_be_unique": (CheckOperation.UNIQUE, {}),
+    "expect_compound_columns_to_be_unique": (CheckOperation.UNIQUE, {}),
+    "expect_column_min_to_be_between": (CheckOperation.MIN, {}),
+    "expect_column_max_to_be_between": (CheckOperation.MAX, {}),
+    "expect_column_mean_to_be_between": (CheckOperation.MEAN, {}),
+    "expect_column_sum_to_be_between": (CheckOperation.SUM, {}),
+    "expect_table_row_count_to_be_between": (CheckOperation.ROW_COUNT, {}),
+    "expect_table_row_count_to_equal": (CheckOperation.ROW_COUNT, {}),
+    "expect_column_to_exist": (CheckOperation.EXISTS, {}),
 }
-"""The expectation types that are compiled, each with its operation and the fields of `Check` that the type implies."""
+"""The compiled expectation types, each with its operation and the fields of `CompiledCheck` that the type implies."""
 
 
-class Missing(StrEnum):
+class NullHandling(StrEnum):
     """Which rows a check leaves out, by the NULLs in its columns."""
 
     ANY = "any"
@@ -90,18 +90,22 @@ class Missing(StrEnum):
 
 
 _PAIR_MISSING = {
-    "both_values_are_missing": Missing.ALL,
-    "either_value_is_missing": Missing.ANY,
-    "neither": Missing.NONE,
+    "both_values_are_missing": NullHandling.ALL,
+    "either_value_is_missing": NullHandling.ANY,
+    "neither": NullHandling.NONE,
 }
-_LIST_MISSING = {"all_values_are_missing": Missing.ALL, "any_value_is_missing": Missing.ANY, "never": Missing.NONE}
+_LIST_MISSING = {
+    "all_values_are_missing": NullHandling.ALL,
+    "any_value_is_missing": NullHandling.ANY,
+    "never": NullHandling.NONE,
+}
 
 Bounds = tuple[tuple[str, Any], ...]
 """Pairs of a comparison that must hold, such as ">=", and a number or a time in UTC."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Check:
+class CompiledCheck:
     """A compiled expectation.
 
     Attributes:
@@ -110,12 +114,12 @@ class Check:
     """
 
     expectation: Expectation
-    operation: Operation
+    operation: CheckOperation
     columns: tuple[Column, ...] = ()
     bounds: Bounds = ()
     operand: Any = None
     is_negated: bool = False
-    missing: Missing = Missing.ANY
+    missing: NullHandling = NullHandling.ANY
     mostly: float = 1.0
 
     @property
@@ -125,7 +129,7 @@ class Check:
 
 
 @dataclass(slots=True)
-class Counts:
+class CheckCounts:
     """The measurements of one check. `samples` are unexpected rows, with their values as text."""
 
     unexpected: int = 0
@@ -148,7 +152,7 @@ class UnitChecks:
     row_count_before: int | None
     columns: tuple[Column, ...]
     expectations: tuple[Expectation, ...]
-    compiled: tuple[Check, ...]
+    compiled: tuple[CompiledCheck, ...]
     in_gx: tuple[Expectation, ...]
     missing: Mapping[Expectation, Sequence[str]]
 
@@ -157,16 +161,16 @@ class UnitChecks:
         """The rules that name a missing column."""
         return {one.rule for one in self.missing}
 
-    def joint_rules(self) -> dict[str, list[Check]]:
+    def joint_rules(self) -> dict[str, list[CompiledCheck]]:
         """Return the rules that consist of several conditions on each row. A row that breaks two is counted once."""
         checks = {check.expectation: check for check in self.compiled if check.is_per_row and check.mostly == 1}
         others = {one.rule for one in self.expectations if one not in checks}
-        rules: dict[str, list[Check]] = {}
+        rules: dict[str, list[CompiledCheck]] = {}
         for one, check in checks.items():
             rules.setdefault(one.rule, []).append(check)
         return {rule: members for rule, members in rules.items() if len(members) > 1 and rule not in others}
 
-    def sample_columns(self, check: Check) -> list[Column]:
+    def sample_columns(self, check: CompiledCheck) -> list[Column]:
         """Return the columns of a check's sample rows: the first ones, and those that identify and explain a row."""
         needed = {*self.dataset.key, self.dataset.subject, *check.expectation.columns}
         return [one for index, one in enumerate(self.columns) if index < SAMPLE_COLUMNS_MAX or one.name in needed]
@@ -180,7 +184,7 @@ def plan_checks(
     row_count_before: int | None,
     *,
     is_late: bool = False,
-    accepts: Callable[[Check], bool] = lambda check: True,
+    accepts: Callable[[CompiledCheck], bool] = lambda check: True,
 ) -> UnitChecks:
     """Compile a unit's expectations. Those whose check the evaluator does not accept run in Great Expectations.
 
@@ -222,7 +226,7 @@ def _require(condition: object) -> None:
 
 def compile_expectation(
     expectation: Expectation, columns: Mapping[str, Column], key: Sequence[str] = ()
-) -> Check | None:
+) -> CompiledCheck | None:
     """Return the check that equals an expectation on these columns, or None if there is none."""
     if expectation.type not in COMPILED:
         return None
@@ -231,70 +235,70 @@ def compile_expectation(
     given = {name: value for name, value in expectation.kwargs.items() if value is not None}
     given.pop("condition_parser", None)
     try:
-        if operation is Operation.EXISTS:
+        if operation is CheckOperation.EXISTS:
             _require(given.keys() == {"column"} and expectation.columns)
-            return Check(expectation, operation, tuple(columns[n] for n in expectation.columns if n in columns))
+            return CompiledCheck(expectation, operation, tuple(columns[n] for n in expectation.columns if n in columns))
         used = _take_columns(expectation.type, operation, given, columns)
         fields = _take_arguments(expectation.type, operation, given, used, key)
-        if operation not in (*AGGREGATES, Operation.ROW_COUNT):
+        if operation not in (*AGGREGATES, CheckOperation.ROW_COUNT):
             fields["mostly"] = given.pop("mostly", 1)
             _require(type(fields["mostly"]) in (int, float) and 0 <= fields["mostly"] <= 1)
         _require(not given)
     except _NotCompiled:
         return None
-    return Check(expectation, operation, used, **implied, **fields)
+    return CompiledCheck(expectation, operation, used, **implied, **fields)
 
 
 def _take_columns(
-    name: str, operation: Operation, given: dict[str, Any], columns: Mapping[str, Column]
+    name: str, operation: CheckOperation, given: dict[str, Any], columns: Mapping[str, Column]
 ) -> tuple[Column, ...]:
     if name == "expect_compound_columns_to_be_unique":
         names = given.pop("column_list", None)
         _require(isinstance(names, list) and len(names) > 1)
     else:
-        keys = {Operation.PAIR: ("column_A", "column_B"), Operation.ROW_COUNT: ()}.get(operation, ("column",))
+        keys = {CheckOperation.PAIR: ("column_A", "column_B"), CheckOperation.ROW_COUNT: ()}.get(operation, ("column",))
         names = [given.pop(key, None) for key in keys]
     _require(all(isinstance(one, str) and one in columns for one in names) and len(set(names)) == len(names))
     return tuple(columns[one] for one in names)
 
 
 def _take_arguments(
-    name: str, operation: Operation, given: dict[str, Any], used: Sequence[Column], key: Sequence[str]
+    name: str, operation: CheckOperation, given: dict[str, Any], used: Sequence[Column], key: Sequence[str]
 ) -> dict[str, Any]:
-    """Return the fields of `Check` that follow from the arguments."""
-    if operation in (Operation.LENGTH, Operation.ROW_COUNT):
+    """Return the fields of `CompiledCheck` that follow from the arguments."""
+    if operation in (CheckOperation.LENGTH, CheckOperation.ROW_COUNT):
         _require(all(column.kind is Kind.TEXT for column in used))
         if name.endswith("_equal"):
             value = _count(given.pop("value", None))
             return {"bounds": ((">=", value), ("<=", value))}
         return {"bounds": _take_bounds(given, _count)}
-    if operation is Operation.BETWEEN and used[0].kind in TIMES:
+    if operation is CheckOperation.BETWEEN and used[0].kind in TIMES:
         _require(len({_form_of_time(given[one]) for one in ("min_value", "max_value") if one in given}) == 1)
         return {"bounds": _take_bounds(given, _time)}
-    if operation is Operation.BETWEEN or operation in AGGREGATES:
+    if operation is CheckOperation.BETWEEN or operation in AGGREGATES:
         _require(is_number(used[0]))
         bounds = _take_bounds(given, _number)
         _require(all(value != (math.inf if ">" in sign else -math.inf) for sign, value in bounds))
         return {"bounds": bounds}
-    if operation is Operation.IN_SET:
+    if operation is CheckOperation.IN_SET:
         return {"operand": _values(given.pop("value_set", None), used[0])}
-    if operation in (Operation.REGEX, Operation.LIKE):
-        pattern = given.pop("regex" if operation is Operation.REGEX else "like_pattern", None)
+    if operation in (CheckOperation.REGEX, CheckOperation.LIKE):
+        pattern = given.pop("regex" if operation is CheckOperation.REGEX else "like_pattern", None)
         _require(used[0].kind is Kind.TEXT and isinstance(pattern, str))
-        _require(operation is Operation.REGEX or not pattern.endswith("\\"))
+        _require(operation is CheckOperation.REGEX or not pattern.endswith("\\"))
         return {"operand": pattern}
-    if operation is Operation.PAIR:
+    if operation is CheckOperation.PAIR:
         is_equality = name.endswith("_equal")
         is_ordered = all(map(is_number, used)) or all(column.kind in TIMES for column in used)
         is_alike = used[0].kind is used[1].kind and used[0].kind in (Kind.TEXT, Kind.BOOL)
         _require(is_ordered or (is_equality and is_alike))
         sign = "=" if is_equality else ">=" if _take_flag(given, "or_equal") else ">"
         return {"operand": sign, "missing": _take_missing(given, _PAIR_MISSING)}
-    if operation is Operation.UNIQUE:
+    if operation is CheckOperation.UNIQUE:
         # Some of the types that are stored as text, such as json, have no equality.
         _require(all(one.kind is not Kind.EXACT_TEXT or is_number(one) or one.name in key for one in used))
-        return {"missing": _take_missing(given, _LIST_MISSING) if len(used) > 1 else Missing.ANY}
-    return {"missing": Missing.NONE}
+        return {"missing": _take_missing(given, _LIST_MISSING) if len(used) > 1 else NullHandling.ANY}
+    return {"missing": NullHandling.NONE}
 
 
 def _take_bounds(given: dict[str, Any], convert: Callable[[object], Any]) -> Bounds:
@@ -313,7 +317,7 @@ def _take_flag(given: dict[str, Any], name: str) -> bool:
     return bool(flag)
 
 
-def _take_missing(given: dict[str, Any], choices: Mapping[str, Missing]) -> Missing:
+def _take_missing(given: dict[str, Any], choices: Mapping[str, NullHandling]) -> NullHandling:
     choice = given.pop("ignore_row_if", next(iter(choices)))
     _require(isinstance(choice, str) and choice in choices)
     return choices[choice]
@@ -396,7 +400,7 @@ def unsigned_columns(suite: Suite, columns: Iterable[Column]) -> frozenset[str]:
     return frozenset(
         check.columns[0].name
         for check in checks
-        if check and check.operation is Operation.BETWEEN and check.mostly == 1
+        if check and check.operation is CheckOperation.BETWEEN and check.mostly == 1
         if any(">" in sign and value >= 0 for sign, value in check.bounds)
     )
 
@@ -404,19 +408,19 @@ def unsigned_columns(suite: Suite, columns: Iterable[Column]) -> frozenset[str]:
 # --- results ----------------------------------------------------------------------------------------------------
 
 
-def result_of(check: Check, row_count: int, counts: Counts) -> tuple[bool, dict[str, Any]]:
+def result_of(check: CompiledCheck, row_count: int, counts: CheckCounts) -> tuple[bool, dict[str, Any]]:
     """Return `success` and `result` as Great Expectations computes them from these counts, without sample rows."""
-    if check.operation is Operation.EXISTS:
+    if check.operation is CheckOperation.EXISTS:
         return bool(check.columns), {}
-    if check.operation is Operation.ROW_COUNT or check.operation in AGGREGATES:
-        value = row_count if check.operation is Operation.ROW_COUNT else counts.observed
+    if check.operation is CheckOperation.ROW_COUNT or check.operation in AGGREGATES:
+        value = row_count if check.operation is CheckOperation.ROW_COUNT else counts.observed
         if value is None or math.isnan(value):
             return False, {"observed_value": None}
         return all(_HOLDS[sign](value, bound) for sign, bound in check.bounds), {"observed_value": value}
     unexpected, considered = counts.unexpected, row_count - counts.missing
     percent = _percent(unexpected, considered)
     result = {"element_count": row_count, "unexpected_count": unexpected, "unexpected_percent": percent}
-    if check.operation is not Operation.NULL:
+    if check.operation is not CheckOperation.NULL:
         result |= {
             "missing_count": counts.missing,
             "missing_percent": _percent(counts.missing, row_count),

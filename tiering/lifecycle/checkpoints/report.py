@@ -9,7 +9,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tiering.lifecycle.checkpoints.gx import Json, version
-from tiering.lifecycle.checkpoints.plan import Check, Counts, Operation, UnitChecks, is_number, result_of
+from tiering.lifecycle.checkpoints.plan import (
+    CheckCounts,
+    CheckOperation,
+    CompiledCheck,
+    UnitChecks,
+    is_number,
+    result_of,
+)
 from tiering.lifecycle.results import observes_no_value
 from tiering.model import Column
 from tiering.model.text import plural
@@ -27,7 +34,7 @@ class CheckpointFailed(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class RuleFailure:
     """A failed rule, with the observed value and up to five sample rows as `column=text`."""
 
     expectation: str
@@ -55,7 +62,7 @@ class CheckpointReport:
     subject: str
     stage: str
     expectations: int
-    failures: tuple[Failure, ...]
+    failures: tuple[RuleFailure, ...]
     metrics: tuple[tuple[str, int | None], ...]
     seconds: float
     warnings: tuple[str, ...] = ()
@@ -73,7 +80,7 @@ class CheckpointReport:
 
 
 @dataclass(slots=True)
-class Measured:
+class UnitMeasurements:
     """What an evaluator found in a unit's rows.
 
     Attributes:
@@ -83,12 +90,12 @@ class Measured:
     """
 
     row_count: int = 0
-    counts: dict[Check, Counts] = field(default_factory=dict)
+    counts: dict[CompiledCheck, CheckCounts] = field(default_factory=dict)
     violations: dict[str, int] = field(default_factory=dict)
     from_gx: list[Json] = field(default_factory=list)
 
 
-def build_report(checks: UnitChecks, measured: Measured, stage: str, began: float) -> CheckpointReport:
+def build_report(checks: UnitChecks, measured: UnitMeasurements, stage: str, began: float) -> CheckpointReport:
     """Build the report of a unit. `began` is the `perf_counter` at which its evaluation started."""
     results = dict(zip(checks.in_gx, measured.from_gx, strict=True))
     for one, missing in checks.missing.items():
@@ -114,7 +121,7 @@ def build_report(checks: UnitChecks, measured: Measured, stage: str, began: floa
             if checks.dataset.subject and _may_quote([results[one] for one in failed if one not in checks.missing]):
                 observed = "see its validation result"  # a message goes to the audit trail, which cannot be erased
             texts = tuple(dict.fromkeys(map(_row_text, rows)))[:SAMPLES_MAX]
-            failure = Failure(rule, observed, failed[0].description, texts)
+            failure = RuleFailure(rule, observed, failed[0].description, texts)
             failures += [failure] if failed[0].is_critical else []
             warnings += [] if failed[0].is_critical else [str(failure)]
     validation = _validation(checks, [results[one] for one in checks.expectations])
@@ -169,7 +176,7 @@ def _row_text(row: Mapping[str, object]) -> str:
     return ", ".join(f"{name}={'NULL' if one is None else str(one)[:SAMPLE_TEXT_MAX]}" for name, one in row.items())
 
 
-def _sample_lists(check: Check, samples: Sequence[Mapping[str, str | None]], checks: UnitChecks) -> Json:
+def _sample_lists(check: CompiledCheck, samples: Sequence[Mapping[str, str | None]], checks: UnitChecks) -> Json:
     """Arrange sample rows as Great Expectations does: the values, the values with their keys, and the rows."""
     columns = checks.sample_columns(check)
     rows = [{column.name: _typed(sample[column.name], column) for column in columns} for sample in samples]
@@ -177,7 +184,7 @@ def _sample_lists(check: Check, samples: Sequence[Mapping[str, str | None]], che
     values: list[object]
     if len(tested) == 1:
         values = [row[tested[0]] for row in rows]
-    elif check.operation is Operation.UNIQUE:
+    elif check.operation is CheckOperation.UNIQUE:
         values = [{name: row[name] for name in tested} for row in rows]
     else:
         values = [[row[name] for name in tested] for row in rows]

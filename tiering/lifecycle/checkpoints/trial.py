@@ -15,7 +15,7 @@ from tiering.lifecycle.checkpoints.in_arrow import can_evaluate
 from tiering.lifecycle.checkpoints.plan import COMPILED, compile_expectation, missing_columns
 from tiering.lifecycle.checkpoints.report import error_of
 from tiering.model import Column, Dataset, Form, Kind
-from tiering.policy.lint import Finding, PolicyFile
+from tiering.policy.lint import LintFinding, PolicyFile
 from tiering.policy.suites import Expectation, Suite
 from tiering.stores.arrow.types import batch_type
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
@@ -36,7 +36,7 @@ def field_columns(dataset: Dataset) -> tuple[Column, ...]:
     return tuple(column for column in document_columns(dataset) if column.name != RAW_COLUMN)
 
 
-def lint_suites(policy: PolicyFile) -> Iterator[Finding]:
+def lint_suites(policy: PolicyFile) -> Iterator[LintFinding]:
     """Report what is wrong with the user's own suites, as far as that shows without the columns of a table."""
     for dataset in (one for one in policy.policies.datasets if one.suite_file and one.form is not Form.FILES):
         with suppress(errors.PolicyError):  # `lint_suite_files` reports an unreadable file

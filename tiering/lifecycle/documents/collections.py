@@ -25,10 +25,10 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle import lake_file
 from tiering.lifecycle.documents.older_versions import hide_in_other_files
-from tiering.lifecycle.documents.places import Place, hot, warm
+from tiering.lifecycle.documents.places import DatasetCollection, hot, warm
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import trash_location
-from tiering.lifecycle.work import Work, made_at, verify_copy
+from tiering.lifecycle.work import MoveContext, made_at, verify_copy
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, State, Transition
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, digests, hash_batches, ids, sum_of_ids
@@ -49,18 +49,18 @@ RECOPIES_MAX = 3
 """How often a copy is repeated because source documents were deleted meanwhile, before the move fails."""
 
 
-def trash_of(work: Work) -> Place:
+def trash_of(work: MoveContext) -> DatasetCollection:
     """Return the move's trash collection, which keeps superseded documents until the undo window ends."""
     place = hot_of(work) if work.record.transition is Transition.EXPIRE else warm_of(work)
-    return Place(place.documents, f"trash_{work.dataset.name}_{work.record.move_id}", place.time_field)
+    return DatasetCollection(place.documents, f"trash_{work.dataset.name}_{work.record.move_id}", place.time_field)
 
 
-def hot_of(work: Work) -> Place:
+def hot_of(work: MoveContext) -> DatasetCollection:
     """Return the hot collection of the move's dataset."""
     return hot(work.stores, work.dataset)
 
 
-def warm_of(work: Work) -> Place:
+def warm_of(work: MoveContext) -> DatasetCollection:
     """Return the warm collection of the move's dataset."""
     return warm(work.stores, work.dataset)
 
@@ -69,7 +69,7 @@ def warm_of(work: Work) -> Place:
 
 
 @contextmanager
-def fenced(work: Work) -> Iterator[None]:
+def fenced(work: MoveContext) -> Iterator[None]:
     """Prevent a takeover of the move's lease during a write to MongoDB, which our transactions do not cover.
 
     Raises:
@@ -80,7 +80,7 @@ def fenced(work: Work) -> Iterator[None]:
         yield
 
 
-class Tally:
+class DocumentTally:
     """Counts and fingerprints the documents that are copied, each `_id` once."""
 
     def __init__(self) -> None:
@@ -147,7 +147,7 @@ def sum_of(prints: Iterable[Fingerprint]) -> Fingerprint:
     return total
 
 
-def copied_fingerprint(work: Work) -> Fingerprint:
+def copied_fingerprint(work: MoveContext) -> Fingerprint:
     """Return the fingerprint that was computed during the copy, from the bytes that the source sent."""
     fingerprint = fingerprint_from_json(work.record.details.copied_fingerprint)
     assert fingerprint is not None, "recorded by every copy"
@@ -178,7 +178,7 @@ def file_batches(stores: Stores, dataset: Dataset, record: UnitRecord) -> Iterat
             yield raw_of(batch.column(RAW_COLUMN))
 
 
-def put(work: Work, place: Place, batch: RawBatch) -> RawBatch:
+def put(work: MoveContext, place: DatasetCollection, batch: RawBatch) -> RawBatch:
     """Write hot documents to a collection, moving other versions of them to the move's trash. Idempotent.
 
     Documents are never overwritten, because a run that has lost its lease must not replace a newer version with an
@@ -211,7 +211,7 @@ def differing(present: RawBatch, batch: RawBatch) -> RawBatch:
     return present.take(np.array([i for i, row in enumerate(digests(present)) if bytes(row) not in new], int))
 
 
-def displace(work: Work, place: Place, older: RawBatch) -> None:
+def displace(work: MoveContext, place: DatasetCollection, older: RawBatch) -> None:
     """Move superseded documents of the warm collection to the move's trash.
 
     Raises:
@@ -229,13 +229,13 @@ def displace(work: Work, place: Place, older: RawBatch) -> None:
         )
 
 
-def verify_written(work: Work, written: Iterable[RawBatch]) -> None:
+def verify_written(work: MoveContext, written: Iterable[RawBatch]) -> None:
     """Compare a copy, read back in full, with what its source sent. Raises FingerprintMismatch if they differ."""
     actual = sum_of(hash_batches([batch]) for batch in written)
     verify_copy(str(work.unit), copied_fingerprint(work), actual, work.record.bytes_after)
 
 
-def verify_file(work: Work) -> None:
+def verify_file(work: MoveContext) -> None:
     """Read the move's lake file back and verify its hash, its documents, and that its typed columns match them.
 
     Raises:
@@ -264,8 +264,11 @@ def _bits(batch: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def recopy_if_outdated(
-    work: Work, source: Place, copied: Callable[[Work], set[bytes]], steps: Sequence[Callable[[Work], MoveRecord]]
-) -> Work:
+    work: MoveContext,
+    source: DatasetCollection,
+    copied: Callable[[MoveContext], set[bytes]],
+    steps: Sequence[Callable[[MoveContext], MoveRecord]],
+) -> MoveContext:
     """Repeat `steps` (copy and verify) while the copy has documents that are no longer in the source.
 
     Raises:
@@ -284,13 +287,13 @@ def recopy_if_outdated(
     return work
 
 
-def file_ids(work: Work) -> set[bytes]:
+def file_ids(work: MoveContext) -> set[bytes]:
     """Read the `_id`s of the documents in the file that the move has written."""
     written = lake_file.written_unit(work)
     return {identity for batch in file_batches(work.stores, work.dataset, written) for identity in ids(batch)}
 
 
-def trash_superseded(work: Work, connection: Connection) -> bool:
+def trash_superseded(work: MoveContext, connection: Connection) -> bool:
     """Hand the documents that `put` replaced to the sweep, in the commit's transaction; return whether any exist."""
     trash = trash_of(work)
     if has_any := trash.documents.exists(trash.collection):
@@ -298,7 +301,9 @@ def trash_superseded(work: Work, connection: Connection) -> bool:
     return has_any
 
 
-def require_nothing_deleted(work: Work, place: Place, copied: Callable[[Work], set[bytes]]) -> None:
+def require_nothing_deleted(
+    work: MoveContext, place: DatasetCollection, copied: Callable[[MoveContext], set[bytes]]
+) -> None:
     """Raise CopyOutdated if copied documents were deleted from the source or have left the unit.
 
     Usually the sum of hashes shows that the source has exactly the copied `_id`s; otherwise the sets are compared.
@@ -323,7 +328,7 @@ class CopyOutdated(errors.TransientError):
 # -- after the commit -------------------------------------------------------------------------------------------
 
 
-def retire_source(work: Work) -> None:
+def retire_source(work: MoveContext) -> None:
     """Copy the source to the trash, then remove the documents that the committed copy holds unchanged. Idempotent.
 
     The unit's next move is not sealed until this has finished.
@@ -343,7 +348,7 @@ def retire_source(work: Work) -> None:
     work.advance_and_commit(work.record.state, details=MoveDetails(has_unretired_source=None))
 
 
-def _remove_unchanged(work: Work, place: Place) -> None:
+def _remove_unchanged(work: MoveContext, place: DatasetCollection) -> None:
     """Remove in rounds with one fence each. Overlapping fences would keep a takeover waiting until the end."""
     remove = partial(place.documents.remove_unchanged, place.collection, time_field=place.time_field)
     batches = _to_remove(work, place)
@@ -352,7 +357,7 @@ def _remove_unchanged(work: Work, place: Place) -> None:
             list(map_behind(remove, chain([first], islice(batches, 3 * LANES - 1)), LANES))
 
 
-def _record_superseded(work: Work) -> None:
+def _record_superseded(work: MoveContext) -> None:
     """Record the file's documents whose time has changed to outside the unit, which no merge of the unit would find.
 
     Doing this once is enough: a document that is in no collection now can only return as a new document.
@@ -364,13 +369,13 @@ def _record_superseded(work: Work) -> None:
                 put_superseded(connection, work.unit, keys)
 
 
-def moved_away(work: Work, batch: RawBatch) -> list[bytes]:
+def moved_away(work: MoveContext, batch: RawBatch) -> list[bytes]:
     """Return the `_id`s of a file's documents that the hot or warm collection has with a time outside the unit."""
     found = (place.documents.find(place.collection, ids(batch)) for place in (hot_of(work), warm_of(work)))
     return [key for left in found for key in _keys_outside_unit(work, left)]
 
 
-def _keys_outside_unit(work: Work, left: RawBatch) -> list[bytes]:
+def _keys_outside_unit(work: MoveContext, left: RawBatch) -> list[bytes]:
     """Return the `_id`s of the documents that now belong to another unit, or to none."""
     if not len(left):
         return []
@@ -379,7 +384,7 @@ def _keys_outside_unit(work: Work, left: RawBatch) -> list[bytes]:
     return [key for key, at in known if at is None or not unit.begin <= at.replace(tzinfo=UTC) < unit.end]
 
 
-def _to_remove(work: Work, place: Place) -> Iterator[RawBatch]:
+def _to_remove(work: MoveContext, place: DatasetCollection) -> Iterator[RawBatch]:
     """Read the documents of the copy that may still be in a source."""
     if work.record.transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
         yield from _copy_batches(work)  # all of them, unless an earlier attempt removed some
@@ -391,7 +396,7 @@ def _to_remove(work: Work, place: Place) -> Iterator[RawBatch]:
             yield batch.take(wanted)
 
 
-def _places_to_empty(work: Work) -> list[Place]:
+def _places_to_empty(work: MoveContext) -> list[DatasetCollection]:
     """Return the collections to remove from. This depends on the move, because its unit may have moved on since."""
     if work.record.transition is Transition.WARM_TO_COLD:
         return [warm_of(work)]
@@ -399,7 +404,7 @@ def _places_to_empty(work: Work) -> list[Place]:
     return [hot_of(work), warm_of(work)] if is_cold_merge else [hot_of(work)]
 
 
-def _copy_batches(work: Work) -> Iterator[RawBatch]:
+def _copy_batches(work: MoveContext) -> Iterator[RawBatch]:
     """Read the copy that the move made: a lake file, the trash collection or the warm range."""
     record = work.record
     if record.details.object_key:

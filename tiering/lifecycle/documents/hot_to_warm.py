@@ -11,9 +11,9 @@ from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents.trash import record_source, trash_location
-from tiering.lifecycle.documents.validate import Validator
+from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.effects import CheckedTransitionEffects
-from tiering.lifecycle.work import Work, copied_at_check
+from tiering.lifecycle.work import MoveContext, copied_at_check
 from tiering.model import State, Tier
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
@@ -24,24 +24,24 @@ from tiering.stores.pipe import map_behind, read_ahead
 class DocumentHotToWarm(CheckedTransitionEffects):
     """Moves a range of documents to the warm collection."""
 
-    def seal(self, work: Work) -> MoveRecord:
+    def seal(self, work: MoveContext) -> MoveRecord:
         """Record the source. Writes cannot be blocked, so a document changed later stays and supersedes its copy."""
         return work.advance_and_commit(State.SEALED, source=documents.hot_of(work).collection)
 
-    def check(self, work: Work) -> CheckpointReport:
+    def check(self, work: MoveContext) -> CheckpointReport:
         """Copy the unit's documents and validate them on the way. The copy of a unit that fails is removed."""
-        validator = Validator(work)
+        validator = DocumentValidator(work)
         try:
             _copy(work, validator)
         except CheckpointFailed:
             _remove_copy(work)
         return validator.report
 
-    def copy(self, work: Work) -> MoveRecord:
+    def copy(self, work: MoveContext) -> MoveRecord:
         """Copy the unit's documents, unless the check step already did."""
         return copied_at_check(work) or _copy(work, None)
 
-    def verify(self, work: Work) -> MoveRecord:
+    def verify(self, work: MoveContext) -> MoveRecord:
         """Read the whole warm range back and compare it with what was copied.
 
         If a document has left the range meanwhile (its time changed and another unit's move copied it), copy again.
@@ -62,7 +62,7 @@ class DocumentHotToWarm(CheckedTransitionEffects):
                 work = work.at(self.copy(work))
         return work.verified()
 
-    def commit(self, work: Work) -> MoveRecord:
+    def commit(self, work: MoveContext) -> MoveRecord:
         """Make the warm copy authoritative. The hot documents are removed afterwards, by `retire_source`.
 
         They are kept in the trash only if the warm tier is another database, which can be lost or restored on its own.
@@ -83,13 +83,13 @@ class DocumentHotToWarm(CheckedTransitionEffects):
             return work.advance(connection, State.COMMITTED, details=details)
 
 
-def _copy(work: Work, validator: Validator | None) -> MoveRecord:
+def _copy(work: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
     source, target, unit = documents.hot_of(work), documents.warm_of(work), work.unit
     if work.record.target or _was_undone(work):
         # An earlier attempt wrote here, and the documents it copied may have been changed or deleted since.
         _remove_copy(work)
     begun = work.at(work.advance_and_commit(State.SEALED, target=target.collection))
-    tally, state = documents.Tally(), State.SEALED if validator else State.COPIED
+    tally, state = documents.DocumentTally(), State.SEALED if validator else State.COPIED
     with closing(read_ahead(source.read(unit))) as batches:
         unique = documents.deduplicated(batches)
         read = validator.passing(unique) if validator else unique
@@ -106,14 +106,14 @@ def _copy(work: Work, validator: Validator | None) -> MoveRecord:
     )
 
 
-def _was_undone(work: Work) -> bool:
+def _was_undone(work: MoveContext) -> bool:
     """Return whether the unit's warm range still has the copy of a move that was undone."""
     location = trash_location(documents.warm_of(work), "warm", work.unit)
     with work.stores.warm.transaction("find trash of", str(work.unit), read_only=True) as connection:
         return is_waiting(connection, "documents", location)
 
 
-def _remove_copy(work: Work) -> None:
+def _remove_copy(work: MoveContext) -> None:
     target, unit = documents.warm_of(work), work.unit
     with documents.fenced(work):
         target.documents.remove_range(target.collection, target.time_field, unit.begin, unit.end)

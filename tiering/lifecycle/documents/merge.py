@@ -11,9 +11,9 @@ from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import places, rehydrate, warm_to_cold
 from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
 from tiering.lifecycle.documents.trash import record_source
-from tiering.lifecycle.documents.validate import Validator
+from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.effects import CheckedTransitionEffects
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch, hash_batches, ids
 from tiering.stores.ledger.move_details import MoveDetails
@@ -24,13 +24,13 @@ from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 class DocumentMerge(CheckedTransitionEffects):
     """Builds a unit's next generation from its copy and its late documents."""
 
-    def seal(self, work: Work) -> MoveRecord:
+    def seal(self, work: MoveContext) -> MoveRecord:
         """Record the source: the late documents are in the hot collection."""
         return DocumentHotToWarm().seal(work)
 
-    def check(self, work: Work) -> CheckpointReport:
+    def check(self, work: MoveContext) -> CheckpointReport:
         """Validate the late documents in a pass of their own, because a merge overwrites documents that readers use."""
-        validator, sources = Validator(work), [documents.hot_of(work)]
+        validator, sources = DocumentValidator(work), [documents.hot_of(work)]
         unit = work.stores.ledger.unit(work.dataset.name, work.unit.begin)
         if unit is not None and unit.tier is Tier.COLD:
             sources.append(documents.warm_of(work))
@@ -39,7 +39,7 @@ class DocumentMerge(CheckedTransitionEffects):
                 pass
         return validator.report
 
-    def copy(self, work: Work) -> MoveRecord:
+    def copy(self, work: MoveContext) -> MoveRecord:
         """Write the late documents over those of a warm or expired unit, or write the next file of a cold unit."""
         old = work.home()
         if old.tier is Tier.COLD:
@@ -51,11 +51,11 @@ class DocumentMerge(CheckedTransitionEffects):
             _verify_batch(work, target, documents.put(work, target, batch))
         return work.advance_and_commit(State.COPIED)
 
-    def verify(self, work: Work) -> MoveRecord:
+    def verify(self, work: MoveContext) -> MoveRecord:
         """Read the whole merged unit back."""
         if work.home().tier is Tier.COLD:
             return warm_to_cold.DocumentWarmToCold().verify(work)
-        tally = documents.Tally()
+        tally = documents.DocumentTally()
         for _ in tally.passing(documents.warm_of(work).read(work.unit)):
             pass
         return work.verified(
@@ -64,7 +64,7 @@ class DocumentMerge(CheckedTransitionEffects):
             details=MoveDetails(copied_fingerprint=fingerprint_to_json(tally.fingerprint)),
         )
 
-    def commit(self, work: Work) -> MoveRecord:
+    def commit(self, work: MoveContext) -> MoveRecord:
         """Make the merged unit authoritative."""
         old, record = work.home(), work.record
         hot, warm = documents.hot_of(work), documents.warm_of(work)
@@ -90,7 +90,7 @@ class DocumentMerge(CheckedTransitionEffects):
             return work.at(record).advance(connection, State.COMMITTED, details=details | superseding(old))
 
 
-def _merged(work: Work, old: UnitRecord) -> Iterator[RawBatch]:
+def _merged(work: MoveContext, old: UnitRecord) -> Iterator[RawBatch]:
     """Yield each document of a cold unit once, preferring the hot version, then the warm one, then the old file's.
 
     Documents of the old file that have moved to another unit are omitted. A document that is both hot and warm is
@@ -112,7 +112,7 @@ def _merged(work: Work, old: UnitRecord) -> Iterator[RawBatch]:
         yield documents.unseen(batch, seen)
 
 
-def _verify_batch(work: Work, target: places.Place, batch: RawBatch) -> None:
+def _verify_batch(work: MoveContext, target: places.DatasetCollection, batch: RawBatch) -> None:
     """Read back a batch that was just written. The source may change, so it cannot be compared later."""
     back = target.documents.find(target.collection, ids(batch))
     if hash_batches([back]) != hash_batches([batch]):

@@ -16,7 +16,7 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lifecycle import readable
 from tiering.lifecycle.documents import places
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Tier
 from tiering.stores.bson.batches import ids
 from tiering.stores.bson.columns import ID_COLUMN
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 IDS_AT_ONCE = 10_000
 
 
-def hide_in_other_files(work: Work) -> None:
+def hide_in_other_files(work: MoveContext) -> None:
     """Record the other cold units' versions of the unit's hot documents as superseded. Their next merge drops them."""
     records = work.stores.ledger.units(work.dataset.name, fingerprints=False)
     cold = [r for r in records if r.tier is Tier.COLD and r.unit.begin != work.unit.begin]
@@ -49,7 +49,7 @@ def _known_bounds(location: str) -> list[tuple[search.Bounds, ...]]:
     return []
 
 
-def _find(work: Work, record: UnitRecord, wanted: Sequence[str], values: pa.Array) -> list[str]:
+def _find(work: MoveContext, record: UnitRecord, wanted: Sequence[str], values: pa.Array) -> list[str]:
     objects, key, known = work.stores.objects, work.stores.key(record.location), _known_bounds(record.location)
     try:
         if not known:
@@ -64,7 +64,7 @@ def _find(work: Work, record: UnitRecord, wanted: Sequence[str], values: pa.Arra
         return []
 
 
-def _hide(work: Work, record: UnitRecord, keys: Sequence[bytes]) -> None:
+def _hide(work: MoveContext, record: UnitRecord, keys: Sequence[bytes]) -> None:
     """Mark those `_id`s that are hot with a time outside the cold unit. Such a document is the newer one."""
     hot, unit = places.hot(work.stores, work.dataset), record.unit
     if len(batch := hot.documents.find(hot.collection, keys)):

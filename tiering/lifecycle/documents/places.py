@@ -20,17 +20,17 @@ from tiering.stores.pipe import read_ahead
 
 if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
-    from tiering.stores.mongo.documents import Documents
+    from tiering.stores.mongo.documents import MongoDatabase
 
 COUNTED_AT_ONCE = timedelta(days=10)
 """The range of one count query. One query per unit would mean thousands; a single one would be an unbounded scan."""
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class DatasetCollection:
     """A dataset's collection: its server, its name and its time field."""
 
-    documents: Documents
+    documents: MongoDatabase
     collection: str
     time_field: TimeField
 
@@ -61,14 +61,14 @@ def _halves(unit: Unit) -> tuple[tuple[datetime, datetime], tuple[datetime, date
     return (unit.begin, middle), (middle, unit.end)
 
 
-def hot(stores: Stores, dataset: Dataset) -> Place:
+def hot(stores: Stores, dataset: Dataset) -> DatasetCollection:
     """Return the collection that applications write to."""
-    return Place(stores.hot_documents, dataset.hot_collection, time_field(dataset))
+    return DatasetCollection(stores.hot_documents, dataset.hot_collection, time_field(dataset))
 
 
-def warm(stores: Stores, dataset: Dataset) -> Place:
+def warm(stores: Stores, dataset: Dataset) -> DatasetCollection:
     """Return the warm tier's collection, which may be on the same server as the hot one."""
-    return Place(stores.warm_documents, f"warm_{dataset.name}", time_field(dataset))
+    return DatasetCollection(stores.warm_documents, f"warm_{dataset.name}", time_field(dataset))
 
 
 def hot_units(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
@@ -99,7 +99,7 @@ def survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[
     return residences, sorted(waiting.items()), newest
 
 
-def count_by_unit(place: Place, dataset: Dataset, until: datetime = LATEST) -> Counter[Unit]:
+def count_by_unit(place: DatasetCollection, dataset: Dataset, until: datetime = LATEST) -> Counter[Unit]:
     """Count the documents of each non-empty unit, oldest first. Gaps are skipped through the index."""
     counts = Counter[Unit]()
     at = place.documents.first_at_or_after(place.collection, place.time_field, None)

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.documents.places import Place
+from tiering.lifecycle.documents.places import DatasetCollection
 from tiering.model import Dataset, Unit
 from tiering.model.document_time import time_field
 from tiering.stores.ledger import trash as ledger
 from tiering.stores.ledger.records import TrashRecord
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.opening import Stores
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.work import Work
+    from tiering.lifecycle.work import MoveContext
 
 SHARED_MOVES_MAX, SHARED_FOR = 256, timedelta(hours=1)
 """A trash collection is shared by at most this many consecutive moves, with at most this long between two."""
@@ -34,7 +34,7 @@ def is_trash(collection: str, dataset: str) -> bool:
     return bool(re.fullmatch(rf"trash_{re.escape(dataset)}_\d+(_hot|_warm|_deleted)?", collection))
 
 
-def trash_location(place: Place, side: str, unit: Unit | None = None) -> str:
+def trash_location(place: DatasetCollection, side: str, unit: Unit | None = None) -> str:
     """Build the trash location of a whole collection, or of a unit's range in it."""
     return _location(side, place.collection, unit)
 
@@ -43,7 +43,7 @@ def _location(side: str, collection: str, unit: Unit | None) -> str:
     return f"{side}:{collection}" + (f"@{unit.begin.isoformat()}/{unit.end.isoformat()}" if unit else "")
 
 
-def read_trash_location(stores: Stores, location: str) -> tuple[Documents, str, tuple[datetime, datetime] | None]:
+def read_trash_location(stores: Stores, location: str) -> tuple[MongoDatabase, str, tuple[datetime, datetime] | None]:
     """Parse a `trash_location` into the store, the collection and the range (None for the whole collection)."""
     side, _, rest = location.partition(":")
     collection, _, bounds = rest.partition("@")
@@ -52,7 +52,7 @@ def read_trash_location(stores: Stores, location: str) -> tuple[Documents, str, 
     return (stores.hot_documents if side == "hot" else stores.warm_documents), collection, span
 
 
-def record_source(work: Work, connection: Connection, side: str, size_bytes: int) -> dict[str, str]:
+def record_source(work: MoveContext, connection: Connection, side: str, size_bytes: int) -> dict[str, str]:
     """Record, in the commit's transaction, where the unit's documents of the hot or warm collection will be kept.
 
     Returns:
@@ -69,7 +69,7 @@ def record_source(work: Work, connection: Connection, side: str, size_bytes: int
     return {side: collection}
 
 
-def open_trash(stores: Stores, dataset: Dataset, item: TrashRecord) -> Place | None:
+def open_trash(stores: Stores, dataset: Dataset, item: TrashRecord) -> DatasetCollection | None:
     """Return a trash item's collection, ready for reading by time; None if it does not exist.
 
     The time index is built only now, because most trash is dropped without ever being read.
@@ -78,4 +78,4 @@ def open_trash(stores: Stores, dataset: Dataset, item: TrashRecord) -> Place | N
     if not documents.exists(collection):
         return None
     documents.prepare(collection, time_field(dataset))
-    return Place(documents, collection, time_field(dataset))
+    return DatasetCollection(documents, collection, time_field(dataset))

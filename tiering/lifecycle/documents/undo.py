@@ -14,10 +14,10 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import places, trash
-from tiering.lifecycle.documents.places import Place
-from tiering.lifecycle.plan.undo import Return, has_deleted_rows
+from tiering.lifecycle.documents.places import DatasetCollection
+from tiering.lifecycle.plan.undo import UndoPlan, has_deleted_rows
 from tiering.lifecycle.readable import is_out_of_lake
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, Tier, Transition, Unit
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, ids
@@ -37,7 +37,7 @@ def is_there(stores: Stores, dataset: Dataset, item: TrashRecord, move: MoveReco
     return is_export and places.warm(stores, dataset).count(move.unit) >= move.row_count
 
 
-def cancel(work: Work, connection: Connection) -> None:
+def cancel(work: MoveContext, connection: Connection) -> None:
     """Record the trash collection of an open move. The documents that it has copied are still in their source."""
     place = documents.trash_of(work)
     if place.documents.exists(place.collection):
@@ -45,7 +45,7 @@ def cancel(work: Work, connection: Connection) -> None:
         work.trash(connection, "documents", trash.trash_location(place, side))
 
 
-def give_back(work: Work, connection: Connection, way: Return) -> int:
+def give_back(work: MoveContext, connection: Connection, way: UndoPlan) -> int:
     """Copy the trashed late documents to the collection that they came from, and return how many there are.
 
     Documents of a warm unit may have been updated in place since, so their present version is the one that returns.
@@ -66,11 +66,11 @@ def give_back(work: Work, connection: Connection, way: Return) -> int:
     return len(late - gone)
 
 
-def _superseded(work: Work, connection: Connection) -> set[bytes]:
+def _superseded(work: MoveContext, connection: Connection) -> set[bytes]:
     return {entry.key for entry in list_superseded(connection, work.dataset.name, work.unit.begin)}
 
 
-def _deleted_since(work: Work, way: Return, keys: Set[bytes]) -> set[bytes]:
+def _deleted_since(work: MoveContext, way: UndoPlan, keys: Set[bytes]) -> set[bytes]:
     """Return those `_id`s of a warm unit that a later delete has in its trash.
 
     The unit's moves need not show that delete: it may have been killed, or have found the document in another unit.
@@ -89,23 +89,23 @@ def _deleted_since(work: Work, way: Return, keys: Set[bytes]) -> set[bytes]:
     return found
 
 
-def _late_ids(work: Work, way: Return) -> set[bytes]:
+def _late_ids(work: MoveContext, way: UndoPlan) -> set[bytes]:
     return {key for item in way.late for batch in _read(work, item) for key in ids(batch)}
 
 
-def _merged(work: Work, late: Set[bytes]) -> Iterator[RawBatch]:
+def _merged(work: MoveContext, late: Set[bytes]) -> Iterator[RawBatch]:
     """Read the unit's warm documents that have these `_id`s."""
     return (documents.unseen(batch, {*ids(batch)} - late) for batch in documents.warm_of(work).read(work.unit))
 
 
-def retire(work: Work, connection: Connection, way: Return) -> None:
+def retire(work: MoveContext, connection: Connection, way: UndoPlan) -> None:
     """Record the warm documents of a unit that leaves the warm tier as trash, as an expiry does."""
     if way.tier in (Tier.HOT, Tier.EXPIRED):
         location = trash.trash_location(documents.warm_of(work), "warm", work.unit)
         work.trash(connection, "documents", location, way.present.size_bytes)
 
 
-def reinstate(work: Work, connection: Connection, way: Return, unit: Unit) -> UnitRecord:
+def reinstate(work: MoveContext, connection: Connection, way: UndoPlan, unit: Unit) -> UnitRecord:
     """Copy the unit's trashed documents to the warm collection, except those that have moved to another unit."""
     warm = documents.warm_of(work)
     moved = _superseded(work, connection)
@@ -121,7 +121,7 @@ def reinstate(work: Work, connection: Connection, way: Return, unit: Unit) -> Un
     return UnitRecord(unit, Tier.WARM, warm.collection, False, count, warm.documents.size_bytes(warm.collection, count))
 
 
-def require_complete(work: Work, way: Return) -> None:
+def require_complete(work: MoveContext, way: UndoPlan) -> None:
     """Raise CorruptCopy if the trash has fewer documents than the lake object that it is to replace."""
     if way.copy and way.move.transition is Transition.WARM_TO_COLD:
         place = trash.open_trash(work.stores, work.dataset, way.copy)
@@ -133,7 +133,7 @@ def require_complete(work: Work, way: Return) -> None:
             raise errors.CorruptCopy("undo", work.unit.name, cause, "Nothing was changed; the unit stays cold.")
 
 
-def record_moved(work: Work, connection: Connection, way: Return, record: UnitRecord) -> None:
+def record_moved(work: MoveContext, connection: Connection, way: UndoPlan, record: UnitRecord) -> None:
     """Record the documents of a returned file that the undone merge left out, or that now belong to another unit.
 
     The former may have been deleted since, so that only the present file shows them, if it can be read.
@@ -148,7 +148,7 @@ def record_moved(work: Work, connection: Connection, way: Return, record: UnitRe
         put_superseded(connection, record.unit, left_out.union(documents.moved_away(work, batch)))
 
 
-def record_deleted(work: Work, connection: Connection, way: Return, items: Iterable[TrashRecord]) -> None:
+def record_deleted(work: MoveContext, connection: Connection, way: UndoPlan, items: Iterable[TrashRecord]) -> None:
     """Hide the documents of a returned file that were deleted since. It returns if the file without them is lost."""
     deletes = {move.move_id for move in way.moves if not move.details.is_given_back}
     for item in items:
@@ -156,12 +156,12 @@ def record_deleted(work: Work, connection: Connection, way: Return, items: Itera
             put_superseded(connection, work.unit, (key for batch in _read(work, item) for key in ids(batch)))
 
 
-def _read(work: Work, item: TrashRecord) -> Iterator[RawBatch]:
+def _read(work: MoveContext, item: TrashRecord) -> Iterator[RawBatch]:
     place = trash.open_trash(work.stores, work.dataset, item)
     return place.read(work.unit) if place else iter(())
 
 
-def _insert(place: Place, batches: Iterable[RawBatch]) -> None:
+def _insert(place: DatasetCollection, batches: Iterable[RawBatch]) -> None:
     """Insert the documents whose `_id` the collection lacks, and check that it then has them all."""
     for batch in batches:
         place.documents.insert_missing(place.collection, batch)

@@ -8,7 +8,7 @@ from datetime import datetime
 
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.documents.trash import is_trash, read_trash_location
-from tiering.lifecycle.plan.fsck import Code, Finding
+from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.text import plural
 from tiering.policy.spans import joined, unit_of
@@ -16,7 +16,7 @@ from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
 
 
-def find_unknown(stores: Stores, dataset: Dataset) -> Iterator[Finding]:
+def find_unknown(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]:
     """Report warm documents outside every unit, and trash collections of no known move."""
     # A move is open, then committed, then only a unit, so reading in this order misses none.
     moves = stores.ledger.moves(dataset.name, (*OPEN_STATES, State.COMMITTED))
@@ -31,10 +31,12 @@ def find_unknown(stores: Stores, dataset: Dataset) -> Iterator[Finding]:
     known = {*(collection for collection, _ in trash), *(f"trash_{dataset.name}_{move.move_id}" for move in moves)}
     for name in sorted({*stores.hot_documents.collections(), *stores.warm_documents.collections()} - known):
         if is_trash(name, dataset.name):
-            yield Finding(Code.UNKNOWN_TRASH, name, "a trash collection that the ledger does not list")
+            yield FsckFinding(FindingCode.UNKNOWN_TRASH, name, "a trash collection that the ledger does not list")
 
 
-def _outside(place: places.Place, dataset: Dataset, spans: list[tuple[datetime, datetime]]) -> Iterator[Finding]:
+def _outside(
+    place: places.DatasetCollection, dataset: Dataset, spans: list[tuple[datetime, datetime]]
+) -> Iterator[FsckFinding]:
     """Count the documents in the gaps between the known ranges, each of which is skipped with one index lookup."""
     at = place.documents.first_at_or_after(place.collection, place.time_field, None)
     while at is not None:
@@ -46,5 +48,5 @@ def _outside(place: places.Place, dataset: Dataset, spans: list[tuple[datetime, 
             end = min([unit.end, *(begin for begin, _ in spans[after : after + 1])])
             count = place.documents.count(place.collection, place.time_field, at, end)
             text = f"{place.collection} has {plural(count, 'document')} outside every unit of the ledger"
-            yield Finding(Code.UNKNOWN_DOCUMENTS, unit.name, text)
+            yield FsckFinding(FindingCode.UNKNOWN_DOCUMENTS, unit.name, text)
         at = place.documents.first_at_or_after(place.collection, place.time_field, end)

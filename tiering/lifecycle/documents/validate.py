@@ -18,7 +18,7 @@ from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
 from tiering.lifecycle.checkpoints.trial import field_columns
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Transition
 from tiering.policy.suites import INSIDE_UNIT
 from tiering.stores.bson.batches import RawBatch
@@ -26,10 +26,10 @@ from tiering.stores.bson.typed import typed
 from tiering.suite_files import load_suite
 
 
-class Validator:
+class DocumentValidator:
     """Accumulates the violations of a move's documents and evaluates them after the last batch."""
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: MoveContext) -> None:
         dataset, self._work, self._is_late = work.dataset, work, work.record.transition is Transition.MERGE
         checks = plan_checks(
             dataset,

@@ -13,9 +13,9 @@ from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import record_source
-from tiering.lifecycle.documents.validate import Validator
+from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.effects import CheckedTransitionEffects
-from tiering.lifecycle.work import Work, copied_at_check
+from tiering.lifecycle.work import MoveContext, copied_at_check
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
@@ -28,27 +28,27 @@ from tiering.stores.pipe import read_ahead
 class DocumentWarmToCold(CheckedTransitionEffects):
     """Exports a range of warm documents to the lake."""
 
-    def seal(self, work: Work) -> MoveRecord:
+    def seal(self, work: MoveContext) -> MoveRecord:
         """Record the source. Writes cannot be blocked, so a document changed later stays and supersedes its copy."""
         return work.seal_unit(work.home(Tier.WARM))
 
-    def check(self, work: Work) -> CheckpointReport:
+    def check(self, work: MoveContext) -> CheckpointReport:
         """Write the documents to a Parquet object and validate them on the way. Nothing is uploaded if they fail."""
-        validator = Validator(work)
+        validator = DocumentValidator(work)
         with suppress(CheckpointFailed):
             _copy(work, validator)
         return validator.report
 
-    def copy(self, work: Work) -> MoveRecord:
+    def copy(self, work: MoveContext) -> MoveRecord:
         """Write the unit's documents to a Parquet object, unless the check step already did."""
         return copied_at_check(work) or _copy(work, None)
 
-    def verify(self, work: Work) -> MoveRecord:
+    def verify(self, work: MoveContext) -> MoveRecord:
         """Read the whole object back and compare it with what was copied."""
         documents.verify_file(work)
         return work.verified(details=MoveDetails(fingerprint=work.record.details.copied_fingerprint))
 
-    def commit(self, work: Work) -> MoveRecord:
+    def commit(self, work: MoveContext) -> MoveRecord:
         """Publish the object. The warm documents are moved to the trash afterwards, by `retire_source`."""
         work = documents.recopy_if_outdated(work, documents.warm_of(work), documents.file_ids, (self.copy, self.verify))
         with work.commit() as connection:
@@ -59,18 +59,20 @@ class DocumentWarmToCold(CheckedTransitionEffects):
             return work.at(record).advance(connection, State.COMMITTED, details=details)
 
 
-def _copy(work: Work, validator: Validator | None) -> MoveRecord:
+def _copy(work: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
     with closing(read_ahead(documents.warm_of(work).read(work.unit))) as batches:
         return write_file(work, batches, validator)
 
 
-def write_file(work: Work, batches: Iterable[RawBatch], validator: Validator | None = None) -> MoveRecord:
+def write_file(
+    work: MoveContext, batches: Iterable[RawBatch], validator: DocumentValidator | None = None
+) -> MoveRecord:
     """Write documents as a lake file, and count the values that do not have their field's declared type.
 
     Raises:
         CheckpointFailed: the documents failed validation; nothing was uploaded.
     """
-    tally, untyped = documents.Tally(), Counter[str]()
+    tally, untyped = documents.DocumentTally(), Counter[str]()
     state = State.SEALED if validator else State.COPIED
 
     def rows() -> Iterator[pa.RecordBatch]:

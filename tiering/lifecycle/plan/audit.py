@@ -18,7 +18,7 @@ _ANCHOR = re.compile(re.escape(ANCHOR_PREFIX) + r"(\d{20})-([0-9a-f]{64})\.json"
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class ChainLink:
     """A stored link and its audit row.
 
     Attributes:
@@ -33,7 +33,7 @@ class Link:
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Anchor:
+class ChainAnchor:
     """A head of the chain, as stored in the bucket."""
 
     position: int
@@ -46,15 +46,15 @@ class Anchor:
 
 
 @dataclass(frozen=True, slots=True)
-class Acceptance:
+class AnchorAcceptance:
     """An audit row in which a reconciliation accepted that these anchors belong to an abandoned history."""
 
     audit_id: int
     actor: str
     at: datetime
-    anchors: tuple[Anchor, ...]
+    anchors: tuple[ChainAnchor, ...]
 
-    def describe(self, others: Iterable[Anchor]) -> str:
+    def describe(self, others: Iterable[ChainAnchor]) -> str:
         """Say who accepted which links. They begin after the last earlier anchor of `others`, which still applies."""
         first = max((other.position for other in others if other.position < self.anchors[0].position), default=0) + 1
         return (
@@ -64,17 +64,17 @@ class Acceptance:
 
 
 @dataclass(frozen=True, slots=True)
-class Break:
+class ChainBreak:
     """A place where the chain is broken."""
 
     subject: str
     text: str
 
 
-def anchor_in(key: str) -> Anchor | None:
+def anchor_in(key: str) -> ChainAnchor | None:
     """Parse an anchor's object key. Return None for any other key."""
     match = _ANCHOR.fullmatch(key)
-    return Anchor(int(match[1]), match[2]) if match else None
+    return ChainAnchor(int(match[1]), match[2]) if match else None
 
 
 def follow(previous: bytes, content: str) -> bytes:
@@ -82,7 +82,7 @@ def follow(previous: bytes, content: str) -> bytes:
     return hashlib.sha256(previous + content.encode()).digest()
 
 
-def breaks(links: Iterable[Link], anchors: Iterable[Anchor]) -> Iterator[Break]:
+def breaks(links: Iterable[ChainLink], anchors: Iterable[ChainAnchor]) -> Iterator[ChainBreak]:
     """Yield every break in chain order; an intact chain yields nothing.
 
     Rows without a link must come last in `links`.
@@ -94,17 +94,21 @@ def breaks(links: Iterable[Link], anchors: Iterable[Anchor]) -> Iterator[Break]:
     for link in links:
         row = f"audit row {link.audit_id}"
         if link.position is None:
-            yield Break(row, "has no link in the chain: the trigger was bypassed, or the link was deleted")
+            yield ChainBreak(row, "has no link in the chain: the trigger was bypassed, or the link was deleted")
             continue
         if link.position != last + 1:
-            yield Break(f"audit link {last + 1}", f"the chain continues at link {link.position}: links were deleted")
+            yield ChainBreak(
+                f"audit link {last + 1}", f"the chain continues at link {link.position}: links were deleted"
+            )
         elif link.content is None:
-            yield Break(row, f"link {link.position} covers it, but the row is gone")
+            yield ChainBreak(row, f"link {link.position} covers it, but the row is gone")
         elif follow(previous, link.content) != link.digest:
-            yield Break(row, f"its content or its position does not match the hash of link {link.position}")
+            yield ChainBreak(row, f"its content or its position does not match the hash of link {link.position}")
         if anchored.pop(link.position, {link.digest.hex()}) - {link.digest.hex()}:
-            yield Break(row, f"link {link.position} differs from its anchor in the bucket: the chain was rewritten")
+            yield ChainBreak(
+                row, f"link {link.position} differs from its anchor in the bucket: the chain was rewritten"
+            )
         previous, last = link.digest, link.position
     if anchored:
         text = f"the chain ends at link {last}, but the bucket has an anchor at link {max(anchored)}: it was truncated"
-        yield Break(f"audit link {last + 1}", text)
+        yield ChainBreak(f"audit link {last + 1}", text)

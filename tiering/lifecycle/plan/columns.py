@@ -77,7 +77,7 @@ def _choose_kind(pg_type: str) -> tuple[Kind, int, int]:
 
 
 @dataclass(frozen=True, slots=True)
-class Lineage:
+class ColumnLineage:
     """All columns that a dataset has ever had: the live ones in the hot table's order, then the retired ones.
 
     Attributes:
@@ -97,7 +97,7 @@ def trace_columns(
     is_same_table: bool,
     highest_id: int = 0,
     unproven: Collection[int] = (),
-) -> Lineage:
+) -> ColumnLineage:
     """Match the hot table's columns with the known ones, and assign field ids to new columns.
 
     In the table that the ledger knows, a column is identified by its attnum: a new name is a rename, a missing attnum
@@ -134,7 +134,7 @@ def trace_columns(
             pg_type = old.pg_type
         default = _widened(old.initial_default, old.pg_type, pg_type)
         columns.append(replace(old, name=name, pg_type=pg_type, attnum=attnum, initial_default=default))
-    return Lineage((*columns, *_retired(columns, known, by_attnum.values())), tuple(problems))
+    return ColumnLineage((*columns, *_retired(columns, known, by_attnum.values())), tuple(problems))
 
 
 def _widened(text: str | None, old: str, new: str) -> str | None:

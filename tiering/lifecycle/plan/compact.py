@@ -18,7 +18,7 @@ INPUTS_MIN = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class CompactionPart:
     """A cold unit's object, as an input to compaction."""
 
     unit: Unit
@@ -28,10 +28,10 @@ class Part:
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class CompactionGroup:
     """Parts that become one file, oldest first."""
 
-    parts: tuple[Part, ...]
+    parts: tuple[CompactionPart, ...]
 
     @property
     def begin(self) -> datetime:
@@ -53,14 +53,14 @@ class Group:
 
 
 def plan_groups(
-    parts: Sequence[Part],
+    parts: Sequence[CompactionPart],
     partition: str,
     joined: Sequence[Collection[str]],
     stale: Collection[str] = (),
     *,
     target_bytes: int = TARGET_BYTES,
     small_bytes: int = SMALL_BYTES,
-) -> tuple[Group, ...]:
+) -> tuple[CompactionGroup, ...]:
     """Group consecutive small files within each partition of the lake table, up to the target size.
 
     Args:
@@ -71,8 +71,8 @@ def plan_groups(
         target_bytes: the maximum size of a group.
         small_bytes: files of this size or larger are left alone.
     """
-    groups: list[list[Part]] = []
-    open_group: list[Part] = []
+    groups: list[list[CompactionPart]] = []
+    open_group: list[CompactionPart] = []
     size_bytes = 0
     for part in sorted(parts, key=lambda p: p.unit.begin):
         if part.size_bytes >= small_bytes:
@@ -87,7 +87,7 @@ def plan_groups(
     done = {frozenset(locations) for locations in joined}
     groups += [[part] for part in parts if part.size_bytes >= small_bytes]
     return tuple(
-        Group(tuple(group))
+        CompactionGroup(tuple(group))
         for group, locations in ((g, frozenset(part.location for part in g)) for g in groups)
         if any(location in stale for location in locations) or (len(group) >= INPUTS_MIN and locations not in done)
     )
@@ -100,7 +100,7 @@ def _place(unit: Unit, partition: str) -> tuple[int, ...]:
     return parts.get(partition, (begin.year,))
 
 
-def compacted_key(group: Group, sha256: str) -> str:
+def compacted_key(group: CompactionGroup, sha256: str) -> str:
     """Return the object key of a compacted file: `lake/posts/joined/20240105-20240131-<hash>.parquet`."""
     first, last = group.parts[0].unit, group.parts[-1].unit
     return f"lake/{first.dataset}/joined/{first.slug}-{last.slug}-{sha256[:16]}.parquet"

@@ -125,7 +125,7 @@ def keyed_hash(salt: bytes, name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Erased:
+class ErasedSubject:
     """What all erasures of one person cover. `first` is the earliest of them."""
 
     first: ErasureRequest
@@ -133,7 +133,7 @@ class Erased:
     later: frozenset[datetime]
 
     @classmethod
-    def of(cls, requests: Sequence[ErasureRequest]) -> Erased:
+    def of(cls, requests: Sequence[ErasureRequest]) -> ErasedSubject:
         """Combine a person's requests."""
         first = min(requests, key=lambda request: (request.erasure_id, request.opened_at))
         later = frozenset(at for request in requests for at in request.later)
@@ -164,9 +164,9 @@ class ErasureRegistry:
         self._salts = [bytes.fromhex(salt) for salt in dict.fromkeys(request.salt for request in self.requests)]
         self.find = lru_cache(1 << 16)(self._find)
 
-    def _find(self, name: str) -> Erased | None:
+    def _find(self, name: str) -> ErasedSubject | None:
         requests = [one for salt in self._salts for one in self._by_hash.get(keyed_hash(salt, name), ())]
-        return Erased.of(requests) if requests else None
+        return ErasedSubject.of(requests) if requests else None
 
     def covers(self, name: str, at: datetime | None) -> bool:
         """Return whether a row with this subject and time is erased."""

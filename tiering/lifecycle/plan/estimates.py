@@ -35,7 +35,7 @@ COPYING = (Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD)
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class MoveStatistics:
     """Statistics of one transition's past moves. Rates are medians over the larger half of them.
 
     Attributes:
@@ -56,7 +56,7 @@ class History:
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class MoveSample:
     """One finished move."""
 
     dataset: str
@@ -67,7 +67,7 @@ class Sample:
 
 
 @dataclass(frozen=True, slots=True)
-class Estimate:
+class MoveEstimate:
     """The estimated cost and savings of one move.
 
     Attributes:
@@ -105,7 +105,7 @@ class PlaceTotal:
 
 
 @dataclass(frozen=True, slots=True)
-class Totals:
+class PlanTotals:
     """The totals of a plan. `seconds` assumes one worker."""
 
     moves: int
@@ -121,23 +121,23 @@ class Totals:
     places: tuple[PlaceTotal, ...] = field(default=())
 
 
-def learn(samples: Iterable[Sample]) -> dict[tuple[str, Transition], History]:
+def learn(samples: Iterable[MoveSample]) -> dict[tuple[str, Transition], MoveStatistics]:
     """Compute statistics per dataset and transition, and per transition across datasets (under the name "")."""
-    groups: dict[tuple[str, Transition], list[Sample]] = {}
+    groups: dict[tuple[str, Transition], list[MoveSample]] = {}
     for sample in samples:
         for dataset in (sample.dataset, ""):
             groups.setdefault((dataset, sample.transition), []).append(sample)
     return {key: _history(key[0], group) for key, group in groups.items()}
 
 
-def _history(dataset: str, samples: Sequence[Sample]) -> History:
+def _history(dataset: str, samples: Sequence[MoveSample]) -> MoveStatistics:
     # Small moves are dominated by fixed costs, so their rate does not predict that of large ones.
     large = sorted(samples, key=lambda sample: sample.size_before)[len(samples) // 2 :]
     rates = [s.size_before / _seconds(s) for s in large if s.size_before and _seconds(s)]
     shrinks = [s.size_after / s.size_before for s in large if s.size_before and s.size_after]
     locks = [s.stage_seconds.get("seal", 0.0) + s.stage_seconds.get("commit", 0.0) for s in samples]
     step, count = samples[0].transition, len(samples)
-    return History(
+    return MoveStatistics(
         basis=f"{plural(count, 'past move')} of {dataset or 'other datasets'}",
         bytes_per_second=median(rates) if rates else None,
         seconds_min=min(_seconds(s) for s in samples),
@@ -146,12 +146,12 @@ def _history(dataset: str, samples: Sequence[Sample]) -> History:
     )
 
 
-def _seconds(sample: Sample) -> float:
+def _seconds(sample: MoveSample) -> float:
     return sum(sample.stage_seconds.values())
 
 
 @dataclass(frozen=True, slots=True)
-class Estimator:
+class MoveEstimator:
     """Estimates the moves of one run.
 
     Attributes:
@@ -160,10 +160,10 @@ class Estimator:
     """
 
     prices: Prices
-    past: Mapping[tuple[str, Transition], History] = field(default_factory=dict)
+    past: Mapping[tuple[str, Transition], MoveStatistics] = field(default_factory=dict)
     is_one_database: bool = True
 
-    def estimate(self, dataset: Dataset, home: Residence, move: Move, reference: datetime | None) -> Estimate:
+    def estimate(self, dataset: Dataset, home: Residence, move: Move, reference: datetime | None) -> MoveEstimate:
         """Estimate one move. `reference` is the plan's reference clock."""
         if move.transition is Transition.HOT_TO_WARM and dataset.policy.skips_warm:
             onward = replace(move, transition=Transition.WARM_TO_COLD)
@@ -178,7 +178,7 @@ class Estimator:
         took = 0.0 if is_flat else home.size_bytes / (known.bytes_per_second or DEFAULT_BYTES_PER_SECOND)
         place = place_of(dataset, home)
         target = _place_after(dataset, home, move, reference)
-        return Estimate(
+        return MoveEstimate(
             move=move,
             size_before=home.size_bytes,
             size_after=after,
@@ -196,7 +196,7 @@ class Estimator:
         """Return the monthly storage cost of some bytes. A tier or class without a price costs nothing."""
         return dict(self.prices.gib_month).get(place, 0.0) * size_bytes / GIB if place else 0.0
 
-    def total(self, units: Iterable[tuple[Dataset, Residence]], estimates: Sequence[Estimate]) -> Totals:
+    def total(self, units: Iterable[tuple[Dataset, Residence]], estimates: Sequence[MoveEstimate]) -> PlanTotals:
         """Sum a plan's moves, and all units (including those that stay) by tier or class before and after it."""
         changed = {(e.move.unit.dataset, e.move.unit.begin): e for e in estimates}
         sums: dict[str, list[int]] = {}
@@ -213,7 +213,7 @@ class Estimator:
             PlaceTotal(place, row[0], row[1], row[2], row[3], self.month(place, row[2]), self.month(place, row[3]))
             for place, row in sorted(sums.items(), key=lambda item: _rank(item[0]))
         )
-        return Totals(
+        return PlanTotals(
             moves=len(estimates),
             row_count=sum(e.move.row_count for e in estimates),
             size_bytes=sum(e.size_before for e in estimates),
@@ -227,11 +227,11 @@ class Estimator:
             places=places,
         )
 
-    def _history(self, dataset: Dataset, step: Transition) -> History:
+    def _history(self, dataset: Dataset, step: Transition) -> MoveStatistics:
         for name in (dataset.name, ""):
             if experience := self.past.get((name, step)):
                 return experience
-        return History(
+        return MoveStatistics(
             "no past move: ",
             DEFAULT_BYTES_PER_SECOND,
             DEFAULT_SECONDS,
@@ -245,7 +245,7 @@ class Estimator:
             return dataset.form is not Form.TABLE or not self.is_one_database
         return move.transition in COPYING
 
-    def _size_after(self, dataset: Dataset, home: Residence, move: Move, known: History) -> int:
+    def _size_after(self, dataset: Dataset, home: Residence, move: Move, known: MoveStatistics) -> int:
         if move.transition is Transition.MERGE and home.row_count:
             return home.size_bytes * move.row_count // home.row_count
         if move.transition in (Transition.ARCHIVE, Transition.EXPIRE, Transition.MERGE):

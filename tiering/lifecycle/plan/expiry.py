@@ -21,7 +21,7 @@ USUAL_PAUSE = timedelta(days=1)
 
 
 @dataclass(frozen=True, slots=True)
-class Retention:
+class RecordedRetention:
     """The retention that a dataset's expiries are compared with.
 
     Attributes:
@@ -35,7 +35,7 @@ class Retention:
 
 
 @dataclass(frozen=True, slots=True)
-class Expiry:
+class ExpiryRun:
     """The units that one run expired, or is about to."""
 
     at: datetime
@@ -43,12 +43,12 @@ class Expiry:
     row_count: int
 
 
-def follow(known: Retention | None, current: Span | None, accepted_before: datetime) -> Retention:
+def follow(known: RecordedRetention | None, current: Span | None, accepted_before: datetime) -> RecordedRetention:
     """Update the record with the policy's retention. A longer one counts at once, a shorter one after it was in use."""
     if known and known.shortened_at and known.shortened_at <= accepted_before:
-        known = Retention(known.shorter)
+        known = RecordedRetention(known.shorter)
     if known is None or current is None or (known.usual is not None and never_longer(known.usual, current)):
-        return Retention(current)
+        return RecordedRetention(current)
     return known
 
 
@@ -64,7 +64,7 @@ def arrived_overdue(policy: Policy, unit: Unit, left_hot_at: datetime) -> bool:
     return not is_on_time and unit.end <= subtract(left_hot_at, policy.retention)
 
 
-def excesses(expiries: Sequence[Expiry], unit: Span, window: timedelta) -> Iterator[Expiry]:
+def excesses(expiries: Sequence[ExpiryRun], unit: Span, window: timedelta) -> Iterator[ExpiryRun]:
     """Yield the sums of the latest expiries that took more units than came due meanwhile, the longest period first.
 
     Args:
@@ -77,11 +77,11 @@ def excesses(expiries: Sequence[Expiry], unit: Span, window: timedelta) -> Itera
     for before, first in zip((expiries[0], *expiries), expiries, strict=False):
         came_due = 1 + (now - min(before.at, first.at - USUAL_PAUSE)) // length
         if units > came_due and now - first.at < window:
-            yield Expiry(first.at, units, rows)
+            yield ExpiryRun(first.at, units, rows)
         units, rows = units - first.units, rows - first.row_count
 
 
-def share_of(taken: Expiry, left: Expiry) -> float:
+def share_of(taken: ExpiryRun, left: ExpiryRun) -> float:
     """Return the share of a dataset that is taken, in rows or in units, whichever is larger."""
     rows = taken.row_count / max(taken.row_count + left.row_count, 1)
     return max(rows, taken.units / (taken.units + left.units))

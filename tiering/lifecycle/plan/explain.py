@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from tiering.lifecycle.plan.placement import SHIFTED, Pins, shifted
+from tiering.lifecycle.plan.placement import SHIFTED, ActivePins, shifted
 from tiering.lifecycle.plan.storage_class import RANKS
 from tiering.model import Dataset, Form, Pin, Residence, Span, StorageClass, Tier, Transition
 from tiering.policy.spans import due, subtract
@@ -17,7 +17,7 @@ _RANK = {Tier.HOT: 0, Tier.WARM: 1, Tier.COLD: 2, Tier.EXPIRED: 3}
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class EvaluatedRule:
     """One stage of the policy, evaluated for one unit.
 
     Attributes:
@@ -38,8 +38,8 @@ class Rule:
 
 
 def rules_of(
-    dataset: Dataset, home: Residence, pins: Pins, reference: datetime | None, coming: Transition | None
-) -> tuple[Rule, ...]:
+    dataset: Dataset, home: Residence, pins: ActivePins, reference: datetime | None, coming: Transition | None
+) -> tuple[EvaluatedRule, ...]:
     """List a unit's rules in lifecycle order.
 
     `reference` is the clock that ages are measured against, or None if the dataset has no rows. `coming` is the
@@ -56,7 +56,7 @@ def rules_of(
         (Transition.EXPIRE, "", policy.retention, plain.retention),
     ]
     return tuple(
-        Rule(
+        EvaluatedRule(
             transition=step,
             target=target,
             value=_age(home.unit.end, reference),
@@ -70,7 +70,7 @@ def rules_of(
     )
 
 
-def pins_on(home: Residence, pins: Pins) -> tuple[Pin, ...]:
+def pins_on(home: Residence, pins: ActivePins) -> tuple[Pin, ...]:
     """List the pins that govern a unit. Its own pins take precedence over the dataset's."""
     governing = (pins.find(home.unit, step) for step in SHIFTED)
     return tuple(pin for pin in governing if pin)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 
-class Code(StrEnum):
+class FindingCode(StrEnum):
     """Kinds of findings."""
 
     MISSING_TABLE = "missing_table"
@@ -41,55 +41,71 @@ class Code(StrEnum):
     UNREADABLE = "unreadable"
 
 
-NOTES = frozenset({Code.ORPHAN_OBJECT, Code.LEFT_IN_STAGE, Code.RESTORED_CHAIN, Code.UNKNOWN_TRASH})
+NOTES = frozenset(
+    {FindingCode.ORPHAN_OBJECT, FindingCode.LEFT_IN_STAGE, FindingCode.RESTORED_CHAIN, FindingCode.UNKNOWN_TRASH}
+)
 """Findings that are not inconsistencies: a crash or a reconciled restore leaves these behind."""
 
 _SCRUB = "Run `tiering scrub --object` with its location, which restores it from a version, a mirror or the vault."
 
-REMEDIES: dict[Code, str] = {
-    Code.MISSING_TABLE: "Restore the table from a backup under this name, then run `tiering fsck` again.",
-    Code.UNKNOWN_PARTITION: "Detach it if it was attached manually; its rows are visible but will never move.",
-    Code.TWO_COPIES: "Run `tiering run hot-to-warm` again; it retires the hot copy.",
-    Code.OVERLAP: "Run `tiering reconcile`, then `tiering run merge`. Until then, rows may be counted twice.",
-    Code.MISSING_OBJECT: (
+REMEDIES: dict[FindingCode, str] = {
+    FindingCode.MISSING_TABLE: "Restore the table from a backup under this name, then run `tiering fsck` again.",
+    FindingCode.UNKNOWN_PARTITION: "Detach it if it was attached manually; its rows are visible but will never move.",
+    FindingCode.TWO_COPIES: "Run `tiering run hot-to-warm` again; it retires the hot copy.",
+    FindingCode.OVERLAP: "Run `tiering reconcile`, then `tiering run merge`. Until then, rows may be counted twice.",
+    FindingCode.MISSING_OBJECT: (
         "Run `tiering reconcile`: it restores the object from a version, a mirror or the vault, "
         "or returns the unit to its superseded copy."
     ),
-    Code.WRONG_SIZE: _SCRUB,
-    Code.WRONG_HASH: _SCRUB,
-    Code.WRONG_ROWS: (
+    FindingCode.WRONG_SIZE: _SCRUB,
+    FindingCode.WRONG_HASH: _SCRUB,
+    FindingCode.WRONG_ROWS: (
         "After a restore, run `tiering reconcile`. Otherwise find out who changed the copy; "
         "within the undo window, `tiering undo` brings back its source."
     ),
-    Code.WRONG_FINGERPRINT: "Restore the object from a bucket version; its key contains the expected hash.",
-    Code.NOT_IN_LAKE: "Other engines cannot see this file. Add it to the Iceberg table again.",
-    Code.NOT_IN_LEDGER: "Other engines read a file that belongs to no unit. Remove it from the Iceberg table.",
-    Code.LAKE_DIFFERS: "Iceberg and the ledger disagree on this file's size or row count. Check which is correct.",
-    Code.SCHEMA_DRIFT: "Run `tiering install`; an incompatible type change needs a new column instead.",
-    Code.STALE_MOVE: "Run its transition again to resume it; if it does not resume, `tiering explain` shows why.",
-    Code.OVERDUE_TRASH: "Run `tiering sweep`.",
-    Code.MISSING_TRASH: "No data is lost, but the move cannot be undone: the superseded copy was dropped early.",
-    Code.ORPHAN_OBJECT: "None needed: the sweep deletes it after the grace period.",
-    Code.LEFT_IN_STAGE: "None needed: the sweep drops it.",
-    Code.BROKEN_CHAIN: "The audit trail was changed, bypassing its triggers. Compare it with an earlier backup.",
-    Code.RESTORED_CHAIN: "None needed if that restore took place. Otherwise compare the trail with an earlier backup.",
-    Code.DIVERGED: "Run `tiering reconcile`. Until then, moves and the sweep refuse to run.",
-    Code.UNKNOWN_OBJECT: "Run `tiering reconcile`: after a restore, this may be the only copy of a unit.",
-    Code.UNKNOWN_DOCUMENTS: "Run `tiering reconcile` to take them back into the ledger; until then no query sees them.",
-    Code.UNKNOWN_TRASH: "A restore left it behind. If `tiering reconcile` does not take it back, drop it by hand.",
-    Code.MISSING_METADATA: "Restore the lake from a backup, or run `tiering reconcile`.",
-    Code.REUSED_KEY: "Both rows are kept. Give the newer one another key, or remove one with `tiering delete`.",
-    Code.EDITED_DEFINITION: "Undo the edit of the policy file. Until then the dataset is not read, moved or checked.",
-    Code.UNKNOWN_DATASET: "Put the dataset back into the policy file. To remove it, run `tiering untier` on it first.",
-    Code.UNREADABLE: "This part was not checked. `tiering doctor` shows why; then run `tiering fsck` again.",
+    FindingCode.WRONG_FINGERPRINT: "Restore the object from a bucket version; its key contains the expected hash.",
+    FindingCode.NOT_IN_LAKE: "Other engines cannot see this file. Add it to the Iceberg table again.",
+    FindingCode.NOT_IN_LEDGER: "Other engines read a file that belongs to no unit. Remove it from the Iceberg table.",
+    FindingCode.LAKE_DIFFERS: (
+        "Iceberg and the ledger disagree on this file's size or row count. Check which is correct."
+    ),
+    FindingCode.SCHEMA_DRIFT: "Run `tiering install`; an incompatible type change needs a new column instead.",
+    FindingCode.STALE_MOVE: (
+        "Run its transition again to resume it; if it does not resume, `tiering explain` shows why."
+    ),
+    FindingCode.OVERDUE_TRASH: "Run `tiering sweep`.",
+    FindingCode.MISSING_TRASH: "No data is lost, but the move cannot be undone: the superseded copy was dropped early.",
+    FindingCode.ORPHAN_OBJECT: "None needed: the sweep deletes it after the grace period.",
+    FindingCode.LEFT_IN_STAGE: "None needed: the sweep drops it.",
+    FindingCode.BROKEN_CHAIN: "The audit trail was changed, bypassing its triggers. Compare it with an earlier backup.",
+    FindingCode.RESTORED_CHAIN: (
+        "None needed if that restore took place. Otherwise compare the trail with an earlier backup."
+    ),
+    FindingCode.DIVERGED: "Run `tiering reconcile`. Until then, moves and the sweep refuse to run.",
+    FindingCode.UNKNOWN_OBJECT: "Run `tiering reconcile`: after a restore, this may be the only copy of a unit.",
+    FindingCode.UNKNOWN_DOCUMENTS: (
+        "Run `tiering reconcile` to take them back into the ledger; until then no query sees them."
+    ),
+    FindingCode.UNKNOWN_TRASH: (
+        "A restore left it behind. If `tiering reconcile` does not take it back, drop it by hand."
+    ),
+    FindingCode.MISSING_METADATA: "Restore the lake from a backup, or run `tiering reconcile`.",
+    FindingCode.REUSED_KEY: "Both rows are kept. Give the newer one another key, or remove one with `tiering delete`.",
+    FindingCode.EDITED_DEFINITION: (
+        "Undo the edit of the policy file. Until then the dataset is not read, moved or checked."
+    ),
+    FindingCode.UNKNOWN_DATASET: (
+        "Put the dataset back into the policy file. To remove it, run `tiering untier` on it first."
+    ),
+    FindingCode.UNREADABLE: "This part was not checked. `tiering doctor` shows why; then run `tiering fsck` again.",
 }
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Finding:
+class FsckFinding:
     """One difference between two stores."""
 
-    code: Code
+    code: FindingCode
     subject: str
     text: str
 
@@ -104,7 +120,7 @@ class Finding:
         return REMEDIES[self.code]
 
 
-def confirmed_findings(first: Iterable[Finding], second: Iterable[Finding]) -> list[Finding]:
+def confirmed_findings(first: Iterable[FsckFinding], second: Iterable[FsckFinding]) -> list[FsckFinding]:
     """Keep the findings that both passes report. One caused by a move in progress is gone in the second pass."""
     again = {(finding.code, finding.subject) for finding in second}
     return sorted(finding for finding in first if (finding.code, finding.subject) in again)

@@ -18,7 +18,7 @@ Bounds = tuple[datetime, datetime]
 
 
 @dataclass(frozen=True, slots=True)
-class Grid:
+class UnitGrid:
     """A dataset's division of time: its `known` units and partitions, in order, and units of `length` elsewhere."""
 
     length: Span
@@ -29,7 +29,7 @@ class Grid:
     """Whether a new unit ends early, where a known one begins. It can if it needs no partition in the hot table."""
 
     @classmethod
-    def of(cls, length: Span, moved: Iterable[Bounds], partitions: Iterable[Bounds] = ()) -> Grid:
+    def of(cls, length: Span, moved: Iterable[Bounds], partitions: Iterable[Bounds] = ()) -> UnitGrid:
         """Combine the ledger's units with the partitions of the hot database. The ledger takes precedence."""
         units, others = list(moved), list(partitions)
         covered = joined(units)

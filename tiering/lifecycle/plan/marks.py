@@ -22,7 +22,7 @@ Horizons = Mapping[str, datetime]
 """Dataset → the end of its newest unit that has left the hot tier. No later row has ever moved."""
 
 
-class Kind(StrEnum):
+class DivergenceKind(StrEnum):
     """How a store differs from the ledger."""
 
     AHEAD = "ahead"
@@ -72,18 +72,20 @@ class Divergence:
     """
 
     store: str
-    kind: Kind
+    kind: DivergenceKind
     text: str
     horizons: Horizons | None = None
     token: str = ""
 
 
-NEW_LEDGER = Divergence(LEDGER, Kind.DECLARED, "the ledger is new, and knows none of the lake's rows", None, "new")
+NEW_LEDGER = Divergence(
+    LEDGER, DivergenceKind.DECLARED, "the ledger is new, and knows none of the lake's rows", None, "new"
+)
 """Unlike a restored database, a new one does not have the rows of the lake's unknown units in its other tiers."""
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class MarkState:
     """What the ledger knows of the other stores.
 
     Attributes:
@@ -101,14 +103,14 @@ class State:
     is_standby: bool = False
 
     @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> State:
+    def from_json(cls, stored: Mapping[str, Any]) -> MarkState:
         """Parse the state as the ledger returns it."""
         return cls(**{**stored, "recorded": tuple(map(_seen, stored["recorded"]))})
 
 
 def _seen(row: Mapping[str, Any]) -> Divergence:
     horizons = None if row["horizons"] is None else horizons_from_json(row["horizons"])
-    return Divergence(row["store"], Kind(row["kind"]), row["text"], horizons, row["token"])
+    return Divergence(row["store"], DivergenceKind(row["kind"]), row["text"], horizons, row["token"])
 
 
 def horizons_to_json(horizons: Horizons) -> dict[str, str]:
@@ -121,7 +123,7 @@ def horizons_from_json(stored: Mapping[str, str]) -> Horizons:
     return {dataset: datetime.fromisoformat(end) for dataset, end in stored.items()}
 
 
-def compare(store: str, held: Sequence[Mark], known: Collection[str], state: State) -> Divergence | None:
+def compare(store: str, held: Sequence[Mark], known: Collection[str], state: MarkState) -> Divergence | None:
     """Compare the marks that a store holds with the ledger. `known` has the tokens among them that the ledger has.
 
     A mark is committed in the ledger, then written to a store, then confirmed. So that a concurrent writer causes no
@@ -132,22 +134,24 @@ def compare(store: str, held: Sequence[Mark], known: Collection[str], state: Sta
     accepted_below = min(state.settled, confirmed)
     if unknown := [mark for mark in held if mark.token not in known and mark.number >= accepted_below]:
         text = f"the {store} is ahead of the ledger (unknown mark {max(unknown).number})"
-        return Divergence(store, Kind.AHEAD, text, max(unknown).horizons)
+        return Divergence(store, DivergenceKind.AHEAD, text, max(unknown).horizons)
     if (newest.number if newest else 0) < confirmed:
         has = f"mark {newest.number}" if newest else "no mark"
         text = f"the {store} is behind the ledger ({has}, expected {confirmed})"
-        return Divergence(store, Kind.BEHIND, text, newest.horizons if newest else None)
+        return Divergence(store, DivergenceKind.BEHIND, text, newest.horizons if newest else None)
     return None
 
 
 def went_back(found: Iterable[Divergence]) -> bool:
     """Return whether the ledger itself may have been restored."""
-    return any(one.kind is not Kind.BEHIND for one in found)
+    return any(one.kind is not DivergenceKind.BEHIND for one in found)
 
 
 def affecting(found: Iterable[Divergence], stores: Collection[str]) -> list[Divergence]:
     """Keep the divergences that concern a read of these stores: their own, and those that no mark attributes to one."""
-    return [one for one in found if one.store in stores or (one.horizons is None and one.kind is not Kind.BEHIND)]
+    return [
+        one for one in found if one.store in stores or (one.horizons is None and one.kind is not DivergenceKind.BEHIND)
+    ]
 
 
 def require_unaffected(
@@ -170,7 +174,7 @@ def require_unaffected(
         raise refusal("read", f"{dataset} before {horizon:%Y-%m-%d %H:%M}Z", found)
 
 
-def require_lake_known(dataset: str, state: State) -> None:
+def require_lake_known(dataset: str, state: MarkState) -> None:
     """Raise NotReconciled if the ledger is newer than the lake, and has yet to take back its rows."""
     if found := [divergence for divergence in state.recorded if divergence.token == NEW_LEDGER.token]:
         raise refusal("read", dataset, found)

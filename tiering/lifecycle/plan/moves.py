@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 
 from tiering.errors import VerificationError
-from tiering.lifecycle.plan.placement import NO_PINS, SHIFTED, Pins, pin_reason, shifted
+from tiering.lifecycle.plan.placement import NO_PINS, SHIFTED, ActivePins, pin_reason, shifted
 from tiering.lifecycle.plan.storage_class import next_class
 from tiering.model import (
     Dataset,
@@ -42,7 +42,7 @@ LEAVES = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD, Transition.EXPIRE)
 
 
 @dataclass(frozen=True, slots=True)
-class _Clock:
+class _PlanClock:
     """The two clocks of a plan. A dataset without rows has no reference clock, and so no ages."""
 
     now: datetime
@@ -59,14 +59,14 @@ class _Clock:
 
 
 @dataclass(frozen=True, slots=True)
-class _Case:
+class _UnitCase:
     """One unit to decide on: its location, the ages in force for it, and the clocks."""
 
     dataset: Dataset
     home: Residence
     policy: Policy
-    pins: Pins
-    clock: _Clock
+    pins: ActivePins
+    clock: _PlanClock
 
     def is_due(self, span: Span | None) -> bool:
         return self.clock.is_past(self.home.unit.end, span)
@@ -78,7 +78,7 @@ def plan_moves(
     newest_row_at: datetime | None,
     now: datetime,
     transitions: Collection[Transition] = tuple(Transition),
-    pins: Pins = NO_PINS,
+    pins: ActivePins = NO_PINS,
 ) -> Plan:
     """Plan at most one move per unit, oldest first. Every other unit gets a `Stay` with its reasons.
 
@@ -96,13 +96,13 @@ def plan_moves(
     """
     now = in_utc(now)
     reference = None if newest_row_at is None else min(on_clock(dataset, now), in_utc(newest_row_at))
-    clock = _Clock(now, reference)
+    clock = _PlanClock(now, reference)
     moves: list[Move] = []
     stays: list[Stay] = []
     for home in sorted(residences, key=lambda item: (item.unit.begin, item.unit.end)):
         if home.unit.dataset != dataset.name:
             raise ValueError(f"{home.unit} is not a unit of {dataset.name}")
-        case = _Case(dataset, home, _policy(dataset, home, pins), pins, clock)
+        case = _UnitCase(dataset, home, _policy(dataset, home, pins), pins, clock)
         verdict = _decide(case, transitions)
         if isinstance(verdict, Move):
             moves.append(verdict)
@@ -125,13 +125,13 @@ def rounds_of(dataset: Dataset, transitions: Sequence[Transition]) -> list[tuple
     return [(Transition.MERGE,) if Transition.HOT_TO_WARM in transitions else tuple(transitions)]
 
 
-def _policy(dataset: Dataset, home: Residence, pins: Pins) -> Policy:
+def _policy(dataset: Dataset, home: Residence, pins: ActivePins) -> Policy:
     """Return the ages in force for a unit. Pins do not affect cold units or files."""
     is_shifted = home.tier in (Tier.HOT, Tier.WARM) and dataset.form is not Form.FILES
     return shifted(dataset.policy, pins, home.unit) if is_shifted else dataset.policy
 
 
-def _decide(case: _Case, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
+def _decide(case: _UnitCase, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
     dataset, home = case.dataset, case.home
     if dataset.state != "moves":
         return (unmoved_reason(dataset),)
@@ -164,7 +164,7 @@ def _decide(case: _Case, only: Collection[Transition]) -> Move | tuple[Reason, .
     return _move(case, step)
 
 
-def _awaits_backup(case: _Case, step: Transition) -> Reason | None:
+def _awaits_backup(case: _UnitCase, step: Transition) -> Reason | None:
     """Return why a due unit must wait, if its dataset has `wait_for_backup` and no backup contains it yet."""
     home = case.home
     if not case.dataset.wait_for_backup or home.tier is Tier.EXPIRED:
@@ -195,7 +195,7 @@ def _listed(only: Collection[Transition]) -> str:
     return only if isinstance(only, str) else ", ".join(only)
 
 
-def _resume(case: _Case, step: Transition, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
+def _resume(case: _UnitCase, step: Transition, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
     state = case.home.move_state
     if step is Transition.DELETE:
         return (Reason("moving", "a delete was interrupted; the next run cancels its move", case.clock.now),)
@@ -211,7 +211,7 @@ def _resume(case: _Case, step: Transition, only: Collection[Transition]) -> Move
     return _move(case, step)
 
 
-def _next_transition(case: _Case) -> Transition | None:
+def _next_transition(case: _UnitCase) -> Transition | None:
     """Choose the one transition that is due, if any."""
     home, policy = case.home, case.policy
     is_over = case.is_due(policy.retention) and not home.hold
@@ -253,12 +253,12 @@ def next_storage(dataset: Dataset, home: Residence, reference: datetime | None) 
     return (upcoming[0], dict(dataset.storage)[upcoming[0]]) if upcoming else None
 
 
-def _class_age(case: _Case) -> Span | None:
+def _class_age(case: _UnitCase) -> Span | None:
     step = next_storage(case.dataset, case.home, case.clock.reference)
     return step[1] if step else None
 
 
-def _move(case: _Case, step: Transition) -> Move:
+def _move(case: _UnitCase, step: Transition) -> Move:
     home, span = case.home, _ages(case)[step]
     is_late = step is Transition.MERGE or home.tier is Tier.EXPIRED
     return Move(
@@ -270,7 +270,7 @@ def _move(case: _Case, step: Transition) -> Move:
     )
 
 
-def _ages(case: _Case) -> dict[Transition, Span | None]:
+def _ages(case: _UnitCase) -> dict[Transition, Span | None]:
     policy = case.policy
     return {
         Transition.HOT_TO_WARM: policy.hot_age,
@@ -282,7 +282,7 @@ def _ages(case: _Case) -> dict[Transition, Span | None]:
     }
 
 
-def _reasons(case: _Case) -> tuple[Reason, ...]:
+def _reasons(case: _UnitCase) -> tuple[Reason, ...]:
     """Explain why nothing is due: the next transition, its date, and whatever blocks or shifts it."""
     home = case.home
     reasons = [_held(home)] if home.hold else []
@@ -304,7 +304,7 @@ def _reasons(case: _Case) -> tuple[Reason, ...]:
     return (*reasons, *_circumstances(case))
 
 
-def _next_step(case: _Case) -> tuple[datetime, Transition] | None:
+def _next_step(case: _UnitCase) -> tuple[datetime, Transition] | None:
     """Return the next transition and its date, allowing for pins that expire before then."""
     start: datetime | None = None
     while True:
@@ -323,13 +323,13 @@ def _next_step(case: _Case) -> tuple[datetime, Transition] | None:
         case = replace(case, pins=pins, policy=_policy(case.dataset, case.home, pins))
 
 
-def _pins(case: _Case) -> list[Pin]:
+def _pins(case: _UnitCase) -> list[Pin]:
     if not case.pins.by_begin:
         return []
     return [pin for begin in (None, case.home.unit.begin) for pin in case.pins.by_begin.get(begin, ())]
 
 
-def _later_stages(case: _Case) -> list[tuple[Transition, Span]]:
+def _later_stages(case: _UnitCase) -> list[tuple[Transition, Span]]:
     """List the transitions still ahead of a unit, with their ages. A unit under legal hold does not expire."""
     ages, home = _ages(case), case.home
     if case.dataset.form is Form.FILES or home.tier is Tier.COLD:
@@ -344,7 +344,7 @@ def _later_stages(case: _Case) -> list[tuple[Transition, Span]]:
     return [(step, span) for step, span in stages if span is not None]
 
 
-def _waiting(at: datetime, step: Transition, case: _Case) -> Reason:
+def _waiting(at: datetime, step: Transition, case: _UnitCase) -> Reason:
     clock, at = case.clock, off_clock(case.dataset, at)
     if clock.reference is None:
         return Reason("no_rows", f"the dataset has no rows to measure age against; {step} at {at:%Y-%m-%d %H:%M}Z", at)
@@ -356,7 +356,7 @@ def _waiting(at: datetime, step: Transition, case: _Case) -> Reason:
     return Reason("young", f"{step} at {at:%Y-%m-%d %H:%M}Z", at)
 
 
-def _circumstances(case: _Case) -> list[Reason]:
+def _circumstances(case: _UnitCase) -> list[Reason]:
     """List the other facts about a waiting unit: pins, a read copy, deep archive."""
     home, reasons = case.home, []
     for step, _ in _later_stages(case):
@@ -384,7 +384,7 @@ def _held(home: Residence) -> Reason:
     return Reason("held", f"legal hold: {home.hold}; it does not expire until that is lifted")
 
 
-def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pins: Pins = NO_PINS) -> None:
+def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pins: ActivePins = NO_PINS) -> None:
     """Check a plan's invariants, independently of the logic that produced it.
 
     Raises:
@@ -397,7 +397,7 @@ def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pi
     for stay in plan.stays:
         if not stay.reasons:
             raise _broken(str(stay.unit), "it stays without a reason")
-    clock = _Clock(plan.now, plan.reference)
+    clock = _PlanClock(plan.now, plan.reference)
     for move in plan.moves:
         home = by_begin[move.unit.begin]
         is_hot = home.tier is Tier.HOT and dataset.form is not Form.FILES
@@ -409,7 +409,7 @@ def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pi
         is_open = home.move_state in OPEN and move.transition is not Transition.EXPIRE
         if is_open or move.transition is Transition.MERGE:
             continue
-        span = _ages(_Case(dataset, home, _policy(dataset, home, pins), pins, clock))[move.transition]
+        span = _ages(_UnitCase(dataset, home, _policy(dataset, home, pins), pins, clock))[move.transition]
         if span is None or plan.reference is None or subtract(plan.reference, span) < home.unit.end:
             raise _broken(str(move.unit), f"{move.transition} though it is too young")
 

@@ -66,7 +66,7 @@ _MOVING = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.QUAR
 
 
 @dataclass(frozen=True, slots=True)
-class Score:
+class PlacementScore:
     """The recommended tier of a dataset (`begin` is None), a unit or a symbol, with the terms behind it."""
 
     dataset: str
@@ -96,7 +96,7 @@ class Score:
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class PlacementDecision:
     """The placement decision for one transition of a dataset or unit.
 
     Attributes:
@@ -106,7 +106,7 @@ class Decision:
         last: the recorded pin that it replaces.
     """
 
-    score: Score
+    score: PlacementScore
     transition: Transition | None
     verb: str
     text: str
@@ -115,7 +115,7 @@ class Decision:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class PlacementOutcome:
     """A dataset's placement at one instant.
 
     Attributes:
@@ -127,17 +127,17 @@ class Outcome:
     dataset: str
     now: datetime
     heat: str
-    decisions: tuple[Decision, ...]
-    hot_symbols: tuple[Score, ...] = ()
+    decisions: tuple[PlacementDecision, ...]
+    hot_symbols: tuple[PlacementScore, ...] = ()
 
     @property
-    def changes(self) -> tuple[Decision, ...]:
+    def changes(self) -> tuple[PlacementDecision, ...]:
         """The decisions that record a pin."""
         return tuple(decision for decision in self.decisions if decision.pin)
 
 
 @dataclass(frozen=True, slots=True)
-class Pins:
+class ActivePins:
     """A dataset's pins in force at one instant, indexed by unit. Built by `collect`."""
 
     shift_max: float = 0.0
@@ -152,19 +152,19 @@ class Pins:
         return None
 
 
-NO_PINS = Pins()
+NO_PINS = ActivePins()
 
 
-def collect(pins: Iterable[Pin], placement: Placement, now: datetime) -> Pins:
+def collect(pins: Iterable[Pin], placement: Placement, now: datetime) -> ActivePins:
     """Index the pins in force at `now`. Pins of symbols do not apply to units and are skipped."""
     by_begin: dict[datetime | None, tuple[Pin, ...]] = {}
     for pin in pins:
         if now < pin.until and not pin.symbol:
             by_begin[pin.begin] = (*by_begin.get(pin.begin, ()), pin)
-    return Pins(placement.shift_max, by_begin)
+    return ActivePins(placement.shift_max, by_begin)
 
 
-def shifted(policy: Policy, pins: Pins, unit: Unit) -> Policy:
+def shifted(policy: Policy, pins: ActivePins, unit: Unit) -> Policy:
     """Return the ages in force for one unit: the policy's, shifted by its pins within their bounds.
 
     Retention is never shifted. Compression moves only as far as is needed to keep the stages in order. If the order and
@@ -243,7 +243,7 @@ def nominal_seconds(age: Span) -> int:
     return age.months * MONTH_SECONDS + age.days * 86400 + age.hours * 3600
 
 
-def pin_reason(policy: Policy, pins: Pins, unit: Unit, transition: Transition) -> Reason | None:
+def pin_reason(policy: Policy, pins: ActivePins, unit: Unit, transition: Transition) -> Reason | None:
     """Explain why a unit's transition is not on the policy's date. Return None if it is."""
     pin = pins.find(unit, transition)
     plain, moved = age_of(policy, transition), age_of(shifted(policy, pins, unit), transition)
@@ -310,18 +310,18 @@ def plan_placement(
     heat: Heat,
     pins: Iterable[Pin],
     now: datetime,
-) -> Outcome:
+) -> PlacementOutcome:
     """Score a dataset, its units and its symbols, and decide on their pins.
 
     With per-unit counters, each unit gets its own decision; otherwise one decision covers the dataset. `pins` must
     include the expired pins, because residency is counted from them too.
     """
     if newest_row_at is None:
-        return Outcome(dataset.name, now, "no rows: nothing to place", ())
+        return PlacementOutcome(dataset.name, now, "no rows: nothing to place", ())
     scorer = _Scorer(dataset, placement, heat, min(now, newest_row_at), now, {(p.begin, p.transition): p for p in pins})
     decisions = [scorer.decide_dataset(step, newest_row_at) for step in SHIFTED if age_of(dataset.policy, step)]
     decisions += [scorer.decide_unit(home) for home in sorted(residences, key=lambda r: r.unit) if home.tier in _NEXT]
-    return Outcome(dataset.name, now, _known(heat), tuple(decisions), scorer.hot_symbols(newest_row_at))
+    return PlacementOutcome(dataset.name, now, _known(heat), tuple(decisions), scorer.hot_symbols(newest_row_at))
 
 
 def _known(heat: Heat) -> str:
@@ -342,7 +342,9 @@ class _Scorer:
     now: datetime
     last: Mapping[tuple[datetime | None, Transition], Pin]
 
-    def score(self, per_day: float, end: datetime, held: Pin | None, begin: datetime | None, symbol: str = "") -> Score:
+    def score(
+        self, per_day: float, end: datetime, held: Pin | None, begin: datetime | None, symbol: str = ""
+    ) -> PlacementScore:
         stands = held.terms if held and self.now < held.until else ()
         band = next((term.tier for term in stands if term.name == "heat"), "")
         terms = (
@@ -350,69 +352,77 @@ class _Scorer:
             age_term(end, self.reference),
             importance_term(self.dataset.importance),
         )
-        return Score(self.dataset.name, begin, symbol, terms)
+        return PlacementScore(self.dataset.name, begin, symbol, terms)
 
-    def decide_dataset(self, step: Transition, newest: datetime) -> Decision:
+    def decide_dataset(self, step: Transition, newest: datetime) -> PlacementDecision:
         last = self.last.get((None, step))
         score = self.score(self.heat.dataset, min(newest, self.now), last, None)
         if self.heat.units:
             return self._decide(score, step, last, 0, "its units are scored individually")
         return self._decide(score, step, last, self._wanted(score, step))
 
-    def decide_unit(self, home: Residence) -> Decision:
+    def decide_unit(self, home: Residence) -> PlacementDecision:
         step, begin = _NEXT[home.tier], home.unit.begin
         last, age = self.last.get((begin, step)), age_of(self.dataset.policy, step)
         # Without per-unit counters, each unit gets the dataset's rate.
         per_day = self.heat.units.get(begin, 0.0) if self.heat.units else self.heat.dataset
         score = self.score(per_day, home.unit.end, last, begin)
         if age is None:
-            return Decision(score, None, "none", f"the policy has no {step}")
+            return PlacementDecision(score, None, "none", f"the policy has no {step}")
         if home.move_state in _MOVING:
-            return Decision(score, step, "none", f"its move is {home.move_state}")
+            return PlacementDecision(score, step, "none", f"its move is {home.move_state}")
         earliest, latest = bounds(age, self.placement)
         if subtract(self.reference, earliest) < home.unit.end:
-            return Decision(score, step, "none", f"nothing to decide before {due(home.unit.end, earliest):%Y-%m-%d}")
+            return PlacementDecision(
+                score, step, "none", f"nothing to decide before {due(home.unit.end, earliest):%Y-%m-%d}"
+            )
         if subtract(self.reference, latest) >= home.unit.end:
-            return Decision(
+            return PlacementDecision(
                 score, step, "none", f"{step} was due by {due(home.unit.end, latest):%Y-%m-%d} at the latest"
             )
         if not self.heat.units:
             return self._decide(score, step, last, 0, "the dataset is scored as a whole")
         return self._decide(score, step, last, self._wanted(score, step))
 
-    def hot_symbols(self, newest: datetime) -> tuple[Score, ...]:
+    def hot_symbols(self, newest: datetime) -> tuple[PlacementScore, ...]:
         if "symbol" not in self.dataset.key:
             return ()
         hottest = sorted(self.heat.symbols.items(), key=lambda item: (-item[1], item[0]))[:SYMBOLS_MAX]
         scores = [self.score(per_day, min(newest, self.now), None, None, symbol) for symbol, per_day in hottest]
         return tuple(score for score in scores if score.tier is Tier.HOT)
 
-    def _wanted(self, score: Score, step: Transition) -> int:
+    def _wanted(self, score: PlacementScore, step: Transition) -> int:
         age = age_of(self.dataset.policy, step)
         if age is None or score.tier in (None, Tier.WARM):
             return 0
         return int(Fraction(self.placement.shift_max) * score.total * nominal_seconds(age) / 100)
 
-    def _decide(self, score: Score, step: Transition, last: Pin | None, wanted: int, why: str = "") -> Decision:
+    def _decide(
+        self, score: PlacementScore, step: Transition, last: Pin | None, wanted: int, why: str = ""
+    ) -> PlacementDecision:
         if not score.is_known:
-            return Decision(score, step, "unknown", "heat is unknown: nothing is changed")
+            return PlacementDecision(score, step, "unknown", "heat is unknown: nothing is changed")
         current = last.shift_seconds if last and self.now < last.until else 0
         until = add(add(self.now, self.placement.residency), PIN_LIFETIME)
         if wanted == current:
             if not (last and wanted):
-                return Decision(score, step, "none", why or "as the policy says")
+                return PlacementDecision(score, step, "none", why or "as the policy says")
             if until - last.until < timedelta(hours=12):
-                return Decision(score, step, "keep", f"{describe(wanted)}, pinned until {_date(last.until)}")
+                return PlacementDecision(score, step, "keep", f"{describe(wanted)}, pinned until {_date(last.until)}")
             renewed = replace(last, until=until, terms=score.terms)
-            return Decision(score, step, "renew", f"{describe(wanted)}, pinned until {_date(until)}", renewed, last)
+            return PlacementDecision(
+                score, step, "renew", f"{describe(wanted)}, pinned until {_date(until)}", renewed, last
+            )
         free_at = add(_changed_at(last, self.now), self.placement.residency) if last else self.now
         if self.now < free_at:
-            return Decision(
+            return PlacementDecision(
                 score, step, "wait", f"{describe(wanted)} from {_date(free_at)} on; {describe(current)} now"
             )
         pin = Pin(self.dataset.name, score.begin, step, wanted, score.terms, self.now, until)
         verb = "pin" if not current else "change" if wanted else "lift"
-        return Decision(score, step, verb, why or f"{describe(wanted)}, until {_date(until)} unless renewed", pin, last)
+        return PlacementDecision(
+            score, step, verb, why or f"{describe(wanted)}, until {_date(until)} unless renewed", pin, last
+        )
 
 
 def _changed_at(last: Pin, now: datetime) -> datetime:

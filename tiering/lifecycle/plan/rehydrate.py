@@ -11,7 +11,7 @@ from tiering.errors import PermanentError
 from tiering.model import Residence, Tier, Unit
 
 
-class Verb(StrEnum):
+class RehydrationAction(StrEnum):
     """The action for one unit of the range."""
 
     COPY = "copy"
@@ -24,7 +24,7 @@ class RequestedUnit:
     """One unit of the range, with its action and the reason."""
 
     unit: Unit
-    verb: Verb
+    verb: RehydrationAction
     text: str
 
 
@@ -46,9 +46,11 @@ def plan_rehydration(
         if unit.end <= begin or unit.begin >= end:
             continue
         if home.tier is not Tier.COLD:
-            actions.append(RequestedUnit(unit, Verb.NOTHING, f"is {home.tier}"))
+            actions.append(RequestedUnit(unit, RehydrationAction.NOTHING, f"is {home.tier}"))
         elif copies.get(unit.begin) == unit.generation:
-            actions.append(RequestedUnit(unit, Verb.EXTEND, "has a copy of this generation"))
+            actions.append(RequestedUnit(unit, RehydrationAction.EXTEND, "has a copy of this generation"))
         else:
-            actions.append(RequestedUnit(unit, Verb.COPY, "has an older copy" if unit.begin in copies else "is cold"))
+            actions.append(
+                RequestedUnit(unit, RehydrationAction.COPY, "has an older copy" if unit.begin in copies else "is cold")
+            )
     return tuple(actions)

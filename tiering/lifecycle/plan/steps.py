@@ -10,7 +10,7 @@ from enum import StrEnum
 from tiering.model import Move, Unit
 
 
-class Step(StrEnum):
+class MoveStep(StrEnum):
     """The steps of a move, in order."""
 
     SEAL = "seal"
@@ -56,7 +56,7 @@ def name_units(units: Iterable[Unit]) -> str:
     return f"{1 + len(others)} units of {first.dataset}, {' … '.join(begins)}"
 
 
-class Group:
+class MoveGroup:
     """Moves of one dataset that take their steps together. Each step's task receives a group and returns the next.
 
     Not a dataclass: Prefect would follow its fields, and draw an edge between any two tasks that share `now`.
@@ -79,7 +79,7 @@ class Group:
 
     def after(
         self, remaining: Iterable[int], failed: Mapping[int, Exception], leased: Mapping[int, Exception]
-    ) -> Group:
+    ) -> MoveGroup:
         """Return the group after a step: only the `remaining` moves go on."""
         group = copy(self)
         group.units = {move_id: self.units[move_id] for move_id in remaining}
@@ -92,7 +92,7 @@ class Group:
 class StepFailed(Exception):
     """A step failed for some or all units of a group. The others are in `group`, and take the next step."""
 
-    def __init__(self, message: str, group: Group) -> None:
+    def __init__(self, message: str, group: MoveGroup) -> None:
         super().__init__(message, group)  # both, so that it can be passed between processes
         self.group = group
 
@@ -100,6 +100,6 @@ class StepFailed(Exception):
         return str(self.args[0])
 
 
-def group_of(result: Group | StepFailed) -> Group:
+def group_of(result: MoveGroup | StepFailed) -> MoveGroup:
     """Return the group that a step has left, whether it succeeded or failed."""
     return result.group if isinstance(result, StepFailed) else result

@@ -12,7 +12,7 @@ from tiering.model.trash_name import SHORT_TAG
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord, UnitRecord
 
 
-class Role(Enum):
+class TrashRole(Enum):
     """What a trash item holds."""
 
     COPY = auto()
@@ -27,7 +27,7 @@ class Role(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Return:
+class UndoPlan:
     """The way back of one unit.
 
     Attributes:
@@ -64,7 +64,7 @@ class Return:
         """List the deletes whose rows the returning copy may have. Those of a file of documents are hidden."""
         if form is Form.DOCUMENTS and self.tier is Tier.COLD:
             return []
-        moves = self.moves[:-1] if self.copy and role_of(self.copy, self.move) is Role.RESULT else self.moves
+        moves = self.moves[:-1] if self.copy and role_of(self.copy, self.move) is TrashRole.RESULT else self.moves
         deletes = (move.details for move in moves if move.transition is Transition.DELETE)
         return sorted({details.delete_number for details in deletes if not details.is_given_back})
 
@@ -74,27 +74,27 @@ def has_deleted_rows(location: str) -> bool:
     return bool(re.search(rf"_(m?\d+|{SHORT_TAG})_deleted$", location.partition("@")[0]))
 
 
-def role_of(item: TrashRecord, move: MoveRecord) -> Role:
+def role_of(item: TrashRecord, move: MoveRecord) -> TrashRole:
     """Classify one of a move's trash items, by the names that its transition gives them."""
     name, _, span = item.location.partition("@")
     if item.store in ("lake", "files"):
-        return Role.COPY
+        return TrashRole.COPY
     if has_deleted_rows(item.location):
-        return Role.OTHER
+        return TrashRole.OTHER
     if item.store == "hot" or name.startswith("hot:"):
-        return Role.LATE
+        return TrashRole.LATE
     if item.store == "warm":
-        return {"stage": Role.RESULT, "late": Role.OTHER}.get(name.rpartition("_")[2], Role.COPY)
+        return {"stage": TrashRole.RESULT, "late": TrashRole.OTHER}.get(name.rpartition("_")[2], TrashRole.COPY)
     if not span:
-        return Role.REPLACED
+        return TrashRole.REPLACED
     if move.transition is Transition.MERGE:
-        return Role.LATE
-    return Role.OTHER if move.source.startswith("s3://") else Role.COPY
+        return TrashRole.LATE
+    return TrashRole.OTHER if move.source.startswith("s3://") else TrashRole.COPY
 
 
 def plan_undo(
     form: Form, present: UnitRecord, moves: Sequence[MoveRecord], trash: Sequence[TrashRecord]
-) -> Return | None:
+) -> UndoPlan | None:
     """Undo the unit's last move, or every expiry of an expired unit. None if that would lose rows or change nothing.
 
     A change of storage class, and a compression that left no copy, are undone together with the move before them. So
@@ -106,18 +106,18 @@ def plan_undo(
         moves: all its moves.
         trash: those of its trash items that can be used.
     """
-    way = Return(present)
+    way = UndoPlan(present)
     for move in _history(present, moves):
         own = _by_role(move, trash)
         if present.tier is Tier.EXPIRED and move.transition is not Transition.EXPIRE:
             break
-        way = replace(way, moves=(*way.moves, move), late=(*way.late, *own[Role.LATE]))
+        way = replace(way, moves=(*way.moves, move), late=(*way.late, *own[TrashRole.LATE]))
         if move.transition is Transition.DELETE:
             if not move.details.is_given_back:
                 return None
             continue
-        if own[Role.COPY] and (move.transition is not Transition.MERGE or _has_all_late(form, move, own)):
-            return _to_copy(way, own[Role.COPY][0])
+        if own[TrashRole.COPY] and (move.transition is not Transition.MERGE or _has_all_late(form, move, own)):
+            return _to_copy(way, own[TrashRole.COPY][0])
         if move.transition is Transition.HOT_TO_WARM:
             return replace(way, tier=Tier.HOT) if way.late else None
         if move.transition is Transition.MERGE:
@@ -127,41 +127,41 @@ def plan_undo(
     return way if way.late else None
 
 
-def _without_merge(form: Form, way: Return, own: dict[Role, list[TrashRecord]]) -> Return | None:
+def _without_merge(form: Form, way: UndoPlan, own: dict[TrashRole, list[TrashRecord]]) -> UndoPlan | None:
     """Undo a merge that superseded no whole copy: one into an expired unit, or into warm documents."""
     move = way.move
     if not _has_all_late(form, move, own):
         return None
     if _superseded_tier(move) is Tier.EXPIRED:
         return way
-    is_complete = bool(own[Role.REPLACED]) or not move.details.has_replaced_documents
+    is_complete = bool(own[TrashRole.REPLACED]) or not move.details.has_replaced_documents
     if form is Form.DOCUMENTS and way.present.tier is Tier.WARM and is_complete:
-        return replace(way, tier=Tier.WARM, replaced=next(iter(own[Role.REPLACED]), None))
+        return replace(way, tier=Tier.WARM, replaced=next(iter(own[TrashRole.REPLACED]), None))
     return None
 
 
 def plan_rescue(
     form: Form, present: UnitRecord, moves: Sequence[MoveRecord], trash: Sequence[TrashRecord]
-) -> Return | None:
+) -> UndoPlan | None:
     """Like `plan_undo` for a unit whose present copy is missing: go back to the newest whole copy that is left.
 
     The late rows of the moves since then are used as far as they are left. None if there is no whole copy.
     """
-    way = Return(present, is_missing=True)
+    way = UndoPlan(present, is_missing=True)
     for move in _history(present, moves):
         if move.transition is Transition.EXPIRE:
             break
         own = _by_role(move, trash)
         way = replace(way, moves=(*way.moves, move))
-        if own[Role.RESULT]:
-            return _to_copy(way, own[Role.RESULT][0])
-        way = replace(way, late=(*way.late, *own[Role.LATE]))
-        if move.transition is Transition.MERGE and not own[Role.LATE]:
+        if own[TrashRole.RESULT]:
+            return _to_copy(way, own[TrashRole.RESULT][0])
+        way = replace(way, late=(*way.late, *own[TrashRole.LATE]))
+        if move.transition is Transition.MERGE and not own[TrashRole.LATE]:
             way = replace(way, lacks_late=True)
-        if own[Role.COPY]:
-            return _to_copy(way, own[Role.COPY][0])
+        if own[TrashRole.COPY]:
+            return _to_copy(way, own[TrashRole.COPY][0])
         is_revival = _superseded_tier(move) is Tier.EXPIRED
-        if own[Role.LATE] and (move.transition is Transition.HOT_TO_WARM or is_revival):
+        if own[TrashRole.LATE] and (move.transition is Transition.HOT_TO_WARM or is_revival):
             return replace(way, tier=Tier.EXPIRED if is_revival else Tier.HOT)
     # A warm collection that went back in time still has the unit as it was before its merges.
     return replace(way, tier=Tier.WARM) if way.late and form is Form.DOCUMENTS and present.tier is Tier.WARM else None
@@ -195,18 +195,18 @@ def _tier_after(move: MoveRecord) -> Tier:
     return Tier.COLD if move.target.startswith("s3://") else Tier.WARM
 
 
-def _by_role(move: MoveRecord, trash: Sequence[TrashRecord]) -> dict[Role, list[TrashRecord]]:
+def _by_role(move: MoveRecord, trash: Sequence[TrashRecord]) -> dict[TrashRole, list[TrashRecord]]:
     own = [item for item in trash if item.move_id == move.move_id]
-    return {role: [item for item in own if role_of(item, move) is role] for role in Role}
+    return {role: [item for item in own if role_of(item, move) is role] for role in TrashRole}
 
 
-def _has_all_late(form: Form, move: MoveRecord, own: dict[Role, list[TrashRecord]]) -> bool:
+def _has_all_late(form: Form, move: MoveRecord, own: dict[TrashRole, list[TrashRecord]]) -> bool:
     """Return whether the trash still has every late row of a merge."""
     if form is Form.TABLE:
-        return bool(own[Role.LATE])
+        return bool(own[TrashRole.LATE])
     collections = move.details.trash_collections
-    return collections is not None and len(own[Role.LATE]) == len(collections)
+    return collections is not None and len(own[TrashRole.LATE]) == len(collections)
 
 
-def _to_copy(way: Return, copy: TrashRecord) -> Return:
+def _to_copy(way: UndoPlan, copy: TrashRecord) -> UndoPlan:
     return replace(way, copy=copy, tier=Tier.COLD if copy.store == "lake" else Tier.WARM)

@@ -11,7 +11,7 @@ from tiering.model import Plan, Residence, Tier, Unit
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
+class TimeRange:
     """The times `[begin, end)`; None leaves that side open. Raises BadArgument for naive or reversed times."""
 
     begin: datetime | None = None

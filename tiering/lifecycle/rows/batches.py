@@ -20,7 +20,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, fetch, identifier, mapped
 from tiering.stores.postgres.rows import catalog
-from tiering.stores.postgres.rows.transfer import Member, read_members, travelling
+from tiering.stores.postgres.rows.transfer import TransferTable, read_members, travelling
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ LAG_POLL_SECONDS, LAG_WAIT_SECONDS = 0.25, 600.0
 
 
 @dataclass(slots=True)
-class Batches:
+class BatchConnection:
     """A connection for the batches between the owner's tables and one of ours.
 
     Attributes:
@@ -46,7 +46,7 @@ class Batches:
 
     connection: Connection
     dataset: Dataset
-    members: tuple[Member, ...]
+    members: tuple[TransferTable, ...]
     signature: str
     size: int = ROWS_FIRST
     _latency: float = float("inf")
@@ -122,7 +122,7 @@ def _signature(connection: Connection, dataset: Dataset) -> str:
 
 
 @contextmanager
-def open_batches(stores: Stores, dataset: Dataset, ours: str) -> Iterator[Batches]:
+def open_batches(stores: Stores, dataset: Dataset, ours: str) -> Iterator[BatchConnection]:
     """Give our tables the owner's present columns, and connect.
 
     Raises:
@@ -140,4 +140,4 @@ def open_batches(stores: Stores, dataset: Dataset, ours: str) -> Iterator[Batche
                 if not has_followed(connection, tables.sealed_parent(one.name), wanted(layout.stored)):
                     follow_columns(stores, one, layout)
             members = tuple(read_members(connection, dataset, ours, unknown))
-        yield Batches(connection, dataset, members, signature)
+        yield BatchConnection(connection, dataset, members, signature)

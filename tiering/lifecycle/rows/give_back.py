@@ -10,8 +10,8 @@ from functools import partial
 from psycopg2 import sql
 
 from tiering import errors
-from tiering.lifecycle.rows.batches import Batches, open_batches
-from tiering.lifecycle.work import Work, retrying
+from tiering.lifecycle.rows.batches import BatchConnection, open_batches
+from tiering.lifecycle.work import MoveContext, retrying
 from tiering.model import Dataset, State, Transition
 from tiering.model.text import plural
 from tiering.stores.ledger.records import MoveRecord
@@ -31,7 +31,7 @@ _patiently = retrying(errors.CommitConflict, attempts=20, pause=0.05)
 
 
 @dataclass(frozen=True, slots=True)
-class Returned:
+class ReturnedRows:
     """The number of rows that have returned, and why the others are still in the sealed table, if any are."""
 
     row_count: int
@@ -39,12 +39,12 @@ class Returned:
 
 
 @dataclass(slots=True)
-class _Tally:
+class _ReturnTally:
     row_count: int = 0
     refusals: list[errors.RowsRefused] = field(default_factory=list)
 
 
-def give_back(stores: Stores, dataset: Dataset, table: str) -> Returned:
+def give_back(stores: Stores, dataset: Dataset, table: str) -> ReturnedRows:
     """Move a sealed table's rows back with their children, and drop it. Can be killed and repeated.
 
     A child's rows go to its late table, and follow when their parent rows do. Rows that the owner's table refuses stay
@@ -55,7 +55,7 @@ def give_back(stores: Stores, dataset: Dataset, table: str) -> Returned:
         IncompatibleColumns: a type has changed in a way that the rows cannot follow.
     """
     _patiently(_unfence, stores, table)
-    return _patiently(_empty, stores, dataset, table, _Tally())
+    return _patiently(_empty, stores, dataset, table, _ReturnTally())
 
 
 def _unfence(stores: Stores, table: str) -> None:
@@ -63,7 +63,7 @@ def _unfence(stores: Stores, table: str) -> None:
         sealed.unfence(connection, table)
 
 
-def _empty(stores: Stores, dataset: Dataset, table: str, tally: _Tally) -> Returned:
+def _empty(stores: Stores, dataset: Dataset, table: str, tally: _ReturnTally) -> ReturnedRows:
     with open_batches(stores, dataset, table) as batches:
         with batches.transaction() as connection:
             # If either side can have a key twice, a row with the same key is another row, not a newer version.
@@ -73,17 +73,17 @@ def _empty(stores: Stores, dataset: Dataset, table: str, tally: _Tally) -> Retur
             _return_batch(batches, positions, yields, tally)
         with batches.transaction() as connection:
             if sealed.drop_if_empty(connection, dataset, table):
-                return Returned(tally.row_count)
+                return ReturnedRows(tally.row_count)
             left = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(table)))
             if not tally.refusals:
                 raise errors.CommitConflict("return rows of", table, "it was changed meanwhile", "Run it again.")
             tables.fence(connection, table)
     first = tally.refusals[0]
     text = f"{first.subject} refuses {plural(left, 'row')} of {table}: {first.cause}. {first.hint}"
-    return Returned(tally.row_count, text.removesuffix("."))
+    return ReturnedRows(tally.row_count, text.removesuffix("."))
 
 
-def _return_batch(batches: Batches, positions: list[str], yields: bool, tally: _Tally) -> None:
+def _return_batch(batches: BatchConnection, positions: list[str], yields: bool, tally: _ReturnTally) -> None:
     """Return some rows. If one is refused, bisect them, so that the others return."""
     rows = transfer.taken_from(batches.members[0].ours, positions)
     try:
@@ -99,12 +99,12 @@ def _return_batch(batches: Batches, positions: list[str], yields: bool, tally: _
             _return_batch(batches, positions[half:], yields, tally)
 
 
-def takes_rows(work: Work) -> bool:
+def takes_rows(work: MoveContext) -> bool:
     """Return whether a move's seal takes rows that have to return if it is quarantined."""
     return work.record.transition in (Transition.HOT_TO_WARM, Transition.MERGE) and work.moves_by_rows()
 
 
-def return_quarantined(work: Work) -> MoveRecord:
+def return_quarantined(work: MoveContext) -> MoveRecord:
     """Give back what a leased, quarantined move has sealed. Rows that stay are named in the move's problem."""
     stores, staying = work.stores, ""
     if not (table := _sealed_table(work)):
@@ -113,7 +113,7 @@ def return_quarantined(work: Work) -> MoveRecord:
         with stores.warm.transaction("return rows of", table) as ledger:
             stores.ledger.require_lease(ledger, work.record)
             _unfence(stores, table)
-        staying = _patiently(_empty, stores, work.dataset, table, _Tally()).problem
+        staying = _patiently(_empty, stores, work.dataset, table, _ReturnTally()).problem
     except (errors.CommitConflict, errors.IncompatibleColumns) as exc:
         staying = f"the rows in {table}, because {exc.cause}"
     if staying:
@@ -122,7 +122,7 @@ def return_quarantined(work: Work) -> MoveRecord:
     return work.advance_and_commit(State.QUARANTINED, problem=problem)
 
 
-def resume_return(work: Work) -> None:
+def resume_return(work: MoveContext) -> None:
     """Continue with the rows that a quarantined move has not yet returned, unless another run is doing that."""
     if work.record.state is State.QUARANTINED and takes_rows(work) and _sealed_table(work):
         with suppress(errors.LeaseHeld), work.stores.ledger.lease(work.record.move_id, work.owner) as record:
@@ -130,7 +130,7 @@ def resume_return(work: Work) -> None:
                 return_quarantined(work.at(record))
 
 
-def _sealed_table(work: Work) -> str:
+def _sealed_table(work: MoveContext) -> str:
     table = work.record.source or tables.hot_partition(work.unit)
     with work.stores.hot.transaction("find", table, read_only=True) as connection:
         return table if tables.parent_of(connection, table) == tables.sealed_parent(work.dataset.name) else ""

@@ -15,8 +15,8 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.row_obstacles import require_movable
 from tiering.lifecycle.row_survey import may_leave
-from tiering.lifecycle.rows.batches import Batches, open_batches
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.rows.batches import BatchConnection, open_batches
+from tiering.lifecycle.work import MoveContext
 from tiering.model import State
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.trash import mark_undone
@@ -29,7 +29,9 @@ PASSES = 3
 """How often the unit is searched for rows that were locked or updated when their batch ran."""
 
 
-def seal_rows(work: Work, on_fenced: Callable[[Work, Connection, str], None] = lambda *_: None) -> MoveRecord:
+def seal_rows(
+    work: MoveContext, on_fenced: Callable[[MoveContext, Connection, str], None] = lambda *_: None
+) -> MoveRecord:
     """Fill and fence the unit's sealed table. A move that finds no rows ends without a commit.
 
     Raises:
@@ -59,7 +61,7 @@ def seal_rows(work: Work, on_fenced: Callable[[Work, Connection, str], None] = l
     return work.stores.ledger.move(work.record.move_id)
 
 
-def _open_table(work: Work) -> str:
+def _open_table(work: MoveContext) -> str:
     """Create the sealed table, or reopen that of an earlier attempt. A run that has lost its lease can do neither."""
     stores, dataset, unit = work.stores, work.dataset, work.unit
     with (
@@ -76,7 +78,7 @@ def _open_table(work: Work) -> str:
         return found.name
 
 
-def _fill(work: Work, batches: Batches) -> bool:
+def _fill(work: MoveContext, batches: BatchConnection) -> bool:
     """Move the unit's rows, and return whether none was left behind."""
     dataset, first, due = work.dataset, batches.members[0], may_leave(work.dataset, work.unit)
     with batches.transaction() as connection:
@@ -98,11 +100,11 @@ def _fill(work: Work, batches: Batches) -> bool:
     return False
 
 
-def _by_position(batches: Batches, where: sql.Composable) -> Iterator[sql.Composable]:
+def _by_position(batches: BatchConnection, where: sql.Composable) -> Iterator[sql.Composable]:
     return map(transfer.at_positions, batches.positions(batches.members[0].table, where))
 
 
-def _by_time(work: Work, batches: Batches, is_heap: bool) -> Iterator[sql.Composable]:
+def _by_time(work: MoveContext, batches: BatchConnection, is_heap: bool) -> Iterator[sql.Composable]:
     """Yield consecutive time ranges of one batch each, so that no batch passes the dead index entries of another."""
     table, time = batches.members[0].table, sql.Identifier(work.dataset.time_column)
     begin, end = (times.bound(work.dataset, at) for at in (work.unit.begin, work.unit.end))
@@ -126,7 +128,7 @@ def _by_time(work: Work, batches: Batches, is_heap: bool) -> Iterator[sql.Compos
         rest, previous = after if at == previous else since, at
 
 
-def _take(batches: Batches, where: sql.Composable, is_heap: bool, replaces: bool) -> bool:
+def _take(batches: BatchConnection, where: sql.Composable, is_heap: bool, replaces: bool) -> bool:
     """Move one batch. Return False if it may have left rows that a writer has locked."""
     members = batches.members
 

@@ -8,7 +8,7 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.plan.expiry import Expiry, Retention
+from tiering.lifecycle.plan.expiry import ExpiryRun, RecordedRetention
 from tiering.policy.spans import parse_span
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.postgres.connection import execute, fetch, fetch_one
@@ -18,14 +18,14 @@ _AT = "coalesce((details->>'expired_at')::timestamptz, planned_at)"
 _IS_OPEN = "state NOT IN ('COMMITTED', 'RECLAIMED')"
 
 
-def read_retention(connection: Connection, dataset: str) -> Retention | None:
+def read_retention(connection: Connection, dataset: str) -> RecordedRetention | None:
     """Read a dataset's recorded retention; None if there is no record yet."""
     statement = "SELECT usual, shorter, shortened_at FROM tiering.retention WHERE dataset = %s"
     row = fetch_one(connection, statement, (dataset,))
-    return Retention(row[0] and parse_span(row[0]), row[1] and parse_span(row[1]), row[2]) if row else None
+    return RecordedRetention(row[0] and parse_span(row[0]), row[1] and parse_span(row[1]), row[2]) if row else None
 
 
-def put_retention(connection: Connection, dataset: str, known: Retention) -> None:
+def put_retention(connection: Connection, dataset: str, known: RecordedRetention) -> None:
     """Record a dataset's retention."""
     execute(
         connection,
@@ -35,7 +35,7 @@ def put_retention(connection: Connection, dataset: str, known: Retention) -> Non
     )
 
 
-def recent(connection: Connection, dataset: str, since: datetime) -> list[Expiry]:
+def recent(connection: Connection, dataset: str, since: datetime) -> list[ExpiryRun]:
     """List the runs that have expired units, oldest first. Late rows, and accepted or undone expiries, do not count."""
     rows = fetch(
         connection,
@@ -44,7 +44,7 @@ def recent(connection: Connection, dataset: str, since: datetime) -> list[Expiry
               AND details->'before'->>'tier' IS DISTINCT FROM 'expired' GROUP BY 1 ORDER BY 1""",
         {"dataset": dataset, "since": since},
     )
-    return [Expiry(*row) for row in rows]
+    return [ExpiryRun(*row) for row in rows]
 
 
 def note_open(connection: Connection, dataset: str, details: MoveDetails) -> None:

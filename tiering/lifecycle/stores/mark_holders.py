@@ -19,7 +19,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres, execute, fetch_value, lock_name
 
 if TYPE_CHECKING:
-    from tiering.stores.mongo.documents import Documents
+    from tiering.stores.mongo.documents import MongoDatabase
 
 PREFIX = "_marks/"
 """Sorts before the lake's other keys, so a listing that contains a mark also contains the objects written before it."""
@@ -34,17 +34,17 @@ _BYTES_MAX = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class HeldMarks:
     """What a store holds: marks and, in the lake only, the tokens of declarations."""
 
     marks: tuple[Mark, ...] = ()
     declarations: tuple[str, ...] = ()
 
 
-class Holder(Protocol):
+class MarkHolder(Protocol):
     """A store that holds marks."""
 
-    def read(self, first: int) -> Held:
+    def read(self, first: int) -> HeldMarks:
         """Read the marks. Those numbered below `first` may be omitted if there is a later one."""
 
     def write(self, mark: Mark, confirmed: int | None) -> None:
@@ -61,14 +61,14 @@ class LakeHolder:
 
     objects: S3Objects
 
-    def read(self, first: int) -> Held:
+    def read(self, first: int) -> HeldMarks:
         """Read the marks from their keys, without horizons and ids."""
         after = f"{PREFIX}{first:020d}" if first else ""
         keys = [match for stat in self.objects.list(PREFIX, after=after) if (match := _KEY.fullmatch(stat.key))]
         marks = tuple(Mark(int(key[1]), key[2]) for key in keys if key[1] != "declared")
         if first and not marks:
             return self.read(0)
-        return Held(marks, tuple(key[2] for key in keys if key[1] == "declared"))
+        return HeldMarks(marks, tuple(key[2] for key in keys if key[1] == "declared"))
 
     def complete(self, mark: Mark) -> Mark:
         """Return a listed mark with its horizons and ids, if they can be read."""
@@ -107,11 +107,11 @@ class LakeHolder:
 class MongoHolder:
     """One document per tier, written with majority write concern. `seconds` bounds each request."""
 
-    documents: Documents
+    documents: MongoDatabase
     tier: str
     seconds: float | None
 
-    def read(self, first: int) -> Held:
+    def read(self, first: int) -> HeldMarks:
         """Read the document."""
         with self.documents.using(COLLECTION, "read the high-water mark of", self.seconds) as collection:
             return _held(collection.find_one({"_id": self.tier}))
@@ -136,11 +136,11 @@ class PostgresHolder:
 
     database: Postgres
 
-    def read(self, first: int) -> Held:
+    def read(self, first: int) -> HeldMarks:
         """Read the row. A database from before marks existed has no table for it."""
         with self.database.transaction("read the high-water mark of", self.database.name) as connection:
             if fetch_value(connection, "SELECT to_regclass('tiering.hot_mark')") is None:
-                return Held()
+                return HeldMarks()
             return _held(fetch_value(connection, "SELECT mark FROM tiering.hot_mark"))
 
     def write(self, mark: Mark, confirmed: int | None) -> None:
@@ -159,15 +159,15 @@ class PostgresHolder:
             )
 
 
-def _held(stored: Any) -> Held:
+def _held(stored: Any) -> HeldMarks:
     mark = Mark.from_json(stored)
-    return Held((mark,) if mark else ())
+    return HeldMarks((mark,) if mark else ())
 
 
-def holders(stores: Stores, needs: frozenset[str]) -> dict[str, Holder]:
+def holders(stores: Stores, needs: frozenset[str]) -> dict[str, MarkHolder]:
     """Return the configured stores by name. Those that are not in `needs` get a short timeout."""
     objects = stores.objects if LAKE in needs else stores.objects.with_timeout(WAIT_SECONDS)
-    found: dict[str, Holder] = {LAKE: LakeHolder(objects)}
+    found: dict[str, MarkHolder] = {LAKE: LakeHolder(objects)}
     if not stores.is_one_database:
         found[HOT_POSTGRES] = PostgresHolder(stores.hot)
     hot, warm = stores.hot_documents, stores.warm_documents

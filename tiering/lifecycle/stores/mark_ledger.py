@@ -15,7 +15,7 @@ from tiering.lifecycle.plan.marks import (
     Divergence,
     Horizons,
     Mark,
-    State,
+    MarkState,
     horizons_to_json,
 )
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, mapped
@@ -47,10 +47,10 @@ def _rows(ledger: Postgres, statement: str, *arguments: Any) -> list[tuple[Any, 
             return []
 
 
-def read_state(ledger: Postgres) -> State:
+def read_state(ledger: Postgres) -> MarkState:
     """Read the state in one snapshot."""
     rows = _rows(ledger, STATE)
-    return State.from_json(rows[0][0]) if rows else State()
+    return MarkState.from_json(rows[0][0]) if rows else MarkState()
 
 
 def is_unused(ledger: Postgres) -> bool:

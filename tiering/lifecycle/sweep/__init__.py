@@ -24,8 +24,8 @@ from tiering.lifecycle.results import RESULTS_MAX
 from tiering.lifecycle.sweep import leftovers, trash
 from tiering.lifecycle.sweep.lake import sweep_lake
 from tiering.lifecycle.sweep.leftovers import unused_stage_tables as unused_stage_tables
-from tiering.lifecycle.sweep.run import Run
-from tiering.lifecycle.sweep.run import Swept as Swept
+from tiering.lifecycle.sweep.run import SweepResult as SweepResult
+from tiering.lifecycle.sweep.run import SweepRun
 from tiering.model import Dataset, Form
 from tiering.stores.ledger.trash import close_moves, server_time
 from tiering.stores.ledger.validations import prune_results
@@ -33,10 +33,10 @@ from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
 
-Job = Callable[[], list[Swept]]
+Job = Callable[[], list[SweepResult]]
 
 
-def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[Swept]:
+def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[SweepResult]:
     """Destroy everything that is no longer needed, and list it. Idempotent and safe to run concurrently.
 
     The list also has the copies that are kept beyond their undo window, with the reason. The undo window and the grace
@@ -53,8 +53,8 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
         holds.reapply(stores, actor)
         erased.synchronize(stores)
     with stores.warm.transaction("read the clock of", stores.warm.name) as connection:
-        run = Run(stores, now, min(now, server_time(connection)), actor, dry_run)
-    swept: list[Swept] = []
+        run = SweepRun(stores, now, min(now, server_time(connection)), actor, dry_run)
+    swept: list[SweepResult] = []
     problems: list[TieringError] = []
 
     def attempt(job: Job) -> None:
@@ -90,7 +90,7 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
     return swept
 
 
-def _sweep_dataset(run: Run, dataset: Dataset, attempt: Callable[[Job], None]) -> list[Swept]:
+def _sweep_dataset(run: SweepRun, dataset: Dataset, attempt: Callable[[Job], None]) -> list[SweepResult]:
     """Destroy a dataset's due trash and lake leftovers, each through `attempt`. Return what is kept."""
     require_definition(run.stores, dataset)
     due, kept = trash.choose(run, dataset)
@@ -104,6 +104,6 @@ def _sweep_dataset(run: Run, dataset: Dataset, attempt: Callable[[Job], None]) -
     return kept
 
 
-def _sweep_read_copies(run: Run) -> list[Swept]:
+def _sweep_read_copies(run: SweepRun) -> list[SweepResult]:
     copies = rehydrate.expire(run.stores, run.now, run.actor, dry_run=run.dry_run)
-    return [Swept("warm", copy.location, copy.size_bytes, "read copy expired") for copy in copies]
+    return [SweepResult("warm", copy.location, copy.size_bytes, "read copy expired") for copy in copies]

@@ -11,7 +11,7 @@ from datetime import datetime
 from tiering.errors import NotFound
 from tiering.lifecycle.damage import check_object, compare_listing
 from tiering.lifecycle.sweep import successors
-from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, Run, Swept
+from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
 from tiering.lifecycle.sweep.trash import reclaim
 from tiering.model import Dataset, Tier
 from tiering.policy.spans import subtract
@@ -25,7 +25,7 @@ from tiering.stores.ports import ObjectStat
 log = logging.getLogger(__name__)
 
 
-def sweep_lake(run: Run, dataset: Dataset, due: Sequence[TrashRecord]) -> list[Swept]:
+def sweep_lake(run: SweepRun, dataset: Dataset, due: Sequence[TrashRecord]) -> list[SweepResult]:
     """Delete the due objects and the leftovers that no unit, open move or live snapshot refers to.
 
     Raises:
@@ -55,7 +55,7 @@ def sweep_lake(run: Run, dataset: Dataset, due: Sequence[TrashRecord]) -> list[S
         kept |= dict.fromkeys(leftovers, f"it may have the rows of a missing copy: {why}")
     superseded = [item for item in superseded if item.location not in kept]
     leftovers = {place: stat for place, stat in leftovers.items() if place not in kept}
-    swept = [Swept("lake", item.location, item.size_bytes, "grace period over") for item in superseded]
+    swept = [SweepResult("lake", item.location, item.size_bytes, "grace period over") for item in superseded]
     if not run.dry_run:
         if superseded or leftovers:
             run.before_destroying()
@@ -65,11 +65,11 @@ def sweep_lake(run: Run, dataset: Dataset, due: Sequence[TrashRecord]) -> list[S
         if again := [item for item in due if item.location in present]:  # a repeated move wrote the same object
             with run.claim(again) as (connection, free):
                 take_back(connection, free)
-    swept += [Swept("lake", place, stat.size, "left by a crashed run") for place, stat in leftovers.items()]
-    return swept + [Swept.kept("lake", place, why) for place, why in kept.items()]
+    swept += [SweepResult("lake", place, stat.size, "left by a crashed run") for place, stat in leftovers.items()]
+    return swept + [SweepResult.kept("lake", place, why) for place, why in kept.items()]
 
 
-def _record_missing(run: Run, records: Sequence[UnitRecord], listed: Mapping[str, ObjectStat]) -> None:
+def _record_missing(run: SweepRun, records: Sequence[UnitRecord], listed: Mapping[str, ObjectStat]) -> None:
     """Record the cold units whose object the listing lacks, which fires the alert before the next scrub does."""
     for live in (LiveObject.of_unit(record) for record in records if record.tier is Tier.COLD):
         is_suspect = compare_listing(live, listed.get(live.location))  # it may have been written after the listing
@@ -77,7 +77,9 @@ def _record_missing(run: Run, records: Sequence[UnitRecord], listed: Mapping[str
             log.warning("%s: %s. %s", finding.subject, finding.text, finding.remedy)
 
 
-def _any_missing(run: Run, dataset: Dataset, records: Sequence[UnitRecord], listed: Mapping[str, ObjectStat]) -> str:
+def _any_missing(
+    run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord], listed: Mapping[str, ObjectStat]
+) -> str:
     """Say why the copy of one of the dataset's units cannot be relied on; "" if all are there."""
     with run.stores.warm.transaction("list damaged objects of", dataset.name, read_only=True) as connection:
         damaged = list_damaged(connection)
@@ -96,7 +98,7 @@ def _locked(stores: Stores, dataset: Dataset, places: Iterable[str], clock: date
     return kept
 
 
-def _delete_superseded(run: Run, superseded: Sequence[TrashRecord]) -> list[Swept]:
+def _delete_superseded(run: SweepRun, superseded: Sequence[TrashRecord]) -> list[SweepResult]:
     """Delete the objects that no hold covers, in batches, and list them."""
     objects, swept = run.stores.objects, []
     for start in range(0, len(superseded), OBJECTS_AT_ONCE):

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from tiering.errors import CorruptCopy, PermanentError, TransientError
-from tiering.lifecycle.sweep.run import Swept
+from tiering.lifecycle.sweep.run import SweepResult
 from tiering.model import Dataset, Unit
 from tiering.model.table_time import time_of
 from tiering.policy.spans import joined, overlaps, subtract
@@ -45,18 +45,18 @@ def unused_stage_tables(stores: Stores) -> Iterator[tuple[Postgres, str, int]]:
         yield from ((database, name, size) for name, size in sorted(staged) if name not in in_use)
 
 
-def sweep_stage(stores: Stores, dry_run: bool) -> list[Swept]:
+def sweep_stage(stores: Stores, dry_run: bool) -> list[SweepResult]:
     """Drop the stage tables that no open move uses."""
     swept = []
     for database, name, size in unused_stage_tables(stores):
         if not dry_run:
             with database.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
                 tables.drop(connection, name)
-        swept.append(Swept(database.name, name, size, "left by a crashed run"))
+        swept.append(SweepResult(database.name, name, size, "left by a crashed run"))
     return swept
 
 
-def sweep_empty(stores: Stores, dataset: Dataset, now: datetime, dry_run: bool) -> list[Swept]:
+def sweep_empty(stores: Stores, dataset: Dataset, now: datetime, dry_run: bool) -> list[SweepResult]:
     """Drop the hot partitions of past units that are empty now and were already empty a grace period ago.
 
     Aborted loads and days without trading leave them behind. If a row arrives later, the partition is recreated.
@@ -82,10 +82,10 @@ def sweep_empty(stores: Stores, dataset: Dataset, now: datetime, dry_run: bool) 
         while names := list(itertools.islice(waiting, PARTITIONS_AT_ONCE)):
             with stores.hot.transaction("sweep", parent, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
                 over += drop_empty(connection, parent, names)
-    return [Swept("hot", name, 0, "empty partition") for name in over]
+    return [SweepResult("hot", name, 0, "empty partition") for name in over]
 
 
-def _sweep_chunks(stores: Stores, dataset: Dataset, dry_run: bool) -> list[Swept]:
+def _sweep_chunks(stores: Stores, dataset: Dataset, dry_run: bool) -> list[SweepResult]:
     """Drop the chunks of an owner's hypertable that moves have emptied. An owner's empty partitions stay."""
     swept = []
     with stores.hot.transaction("list chunks of", dataset.table) as connection:
@@ -98,11 +98,11 @@ def _sweep_chunks(stores: Stores, dataset: Dataset, dry_run: bool) -> list[Swept
         with stores.hot.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             size, is_empty = tables.size_bytes(connection, name), not tables.has_rows(connection, name)
             if is_empty and (dry_run or existing.drop_empty_chunk(connection, dataset.table, name)):
-                swept.append(Swept("hot", name, size, "empty chunk"))
+                swept.append(SweepResult("hot", name, size, "empty chunk"))
     return swept
 
 
-def sweep_reads(stores: Stores, now: datetime, dry_run: bool) -> list[Swept]:
+def sweep_reads(stores: Stores, now: datetime, dry_run: bool) -> list[SweepResult]:
     """Delete the expired read logs and models of preloading, except for those in use."""
     listed = [stat for prefix in (reads.LOG_PREFIX, reads.MODEL_PREFIX) for stat in stores.objects.list(prefix)]
     old = [stat for stat in listed if stat.modified_at < now - reads.KEPT]
@@ -116,10 +116,10 @@ def sweep_reads(stores: Stores, now: datetime, dry_run: bool) -> list[Swept]:
     old = [stat for stat in old if stat.key not in kept]
     if not dry_run:
         stores.objects.delete([stat.key for stat in old])
-    return [Swept("reads", stores.location(stat.key), stat.size, "no longer used for preloading") for stat in old]
+    return [SweepResult("reads", stores.location(stat.key), stat.size, "no longer used for preloading") for stat in old]
 
 
-def sweep_sessions(stores: Stores, now: datetime, dry_run: bool) -> list[Swept]:
+def sweep_sessions(stores: Stores, now: datetime, dry_run: bool) -> list[SweepResult]:
     """Remove the sessions that have expired by both the run's clock and the system clock. Reads already skip them."""
     if stores.heat.url is None:
         return []
@@ -128,4 +128,4 @@ def sweep_sessions(stores: Stores, now: datetime, dry_run: bool) -> list[Swept]:
     except (TransientError, PermanentError) as exc:  # an unavailable cache must not fail the sweep
         log.warning("expired sessions are kept until the next sweep: %s", exc)
         return []
-    return [Swept("redis", f"{sessions.KEYS} ({count:,})", 0, "sessions expired")] if count else []
+    return [SweepResult("redis", f"{sessions.KEYS} ({count:,})", 0, "sessions expired")] if count else []

@@ -21,7 +21,7 @@ OBJECTS_AT_ONCE = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Swept:
+class SweepResult:
     """One item that was destroyed, or would be in a dry run, or that `is_kept`; and the reason."""
 
     store: str
@@ -31,13 +31,13 @@ class Swept:
     is_kept: bool = False
 
     @classmethod
-    def kept(cls, store: str, location: str, why: str) -> Swept:
+    def kept(cls, store: str, location: str, why: str) -> SweepResult:
         """Describe an item that is kept."""
         return cls(store, location, 0, f"kept: {why}", True)
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class SweepRun:
     """One sweep.
 
     Attributes:

@@ -15,7 +15,7 @@ from tiering.errors import NotFound, TransientError
 from tiering.lifecycle.damage import check_object
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.readable import is_out_of_lake
-from tiering.lifecycle.sweep.run import Run
+from tiering.lifecycle.sweep.run import SweepRun
 from tiering.model import Dataset, Form, Tier
 from tiering.stores.lake.compact import list_compacted
 from tiering.stores.ledger.object_checks import LiveObject
@@ -26,7 +26,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 
 
-def missing(run: Run, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
+def missing(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
     """Return, by the start of their unit, why present copies cannot be relied on. An expired unit needs none."""
     if dataset.form is Form.FILES:
         return {}

@@ -14,7 +14,7 @@ from tiering.lifecycle.documents import places
 from tiering.lifecycle.documents.trash import read_trash_location
 from tiering.lifecycle.sweep import successors
 from tiering.lifecycle.sweep.restore_window import has_database_backups, restorable_until
-from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, Run, Swept
+from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, Form, State, Tier, Unit
 from tiering.model.document_time import time_field
@@ -29,7 +29,7 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, lock_name
 log = logging.getLogger(__name__)
 
 
-def choose(run: Run, dataset: Dataset) -> tuple[list[TrashRecord], list[Swept]]:
+def choose(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord], list[SweepResult]]:
     """Divide the trash whose undo window has ended into what is due and what is kept. Held units are left out.
 
     A hold also protects superseded copies, which may contain other values than their successor.
@@ -55,11 +55,11 @@ def choose(run: Run, dataset: Dataset) -> tuple[list[TrashRecord], list[Swept]]:
         return missing.get(item.begin) or _incomplete(run, dataset, item, records.get(item.begin))
 
     reasons = {item: why_kept(item) for item in over}
-    kept = [Swept.kept(item.store, item.location, why) for item, why in reasons.items() if why]
+    kept = [SweepResult.kept(item.store, item.location, why) for item, why in reasons.items() if why]
     return [item for item, why in reasons.items() if not why], kept
 
 
-def _waiting(run: Run, items: Sequence[TrashRecord], in_use: Collection[str]) -> dict[TrashRecord, str]:
+def _waiting(run: SweepRun, items: Sequence[TrashRecord], in_use: Collection[str]) -> dict[TrashRecord, str]:
     """Return the items that are kept until a date after their undo window, each with the reason."""
     policies, waiting = run.stores.policies, {}
     restorable = [item for item in items if item.location not in in_use and restorable_until(policies, item) > run.now]
@@ -74,7 +74,7 @@ def _waiting(run: Run, items: Sequence[TrashRecord], in_use: Collection[str]) ->
     return waiting
 
 
-def _incomplete(run: Run, dataset: Dataset, item: TrashRecord, record: UnitRecord | None) -> str:
+def _incomplete(run: SweepRun, dataset: Dataset, item: TrashRecord, record: UnitRecord | None) -> str:
     """Say if a warm unit has fewer documents than were moved there. They may have been deleted on purpose."""
     until = item.trashed_at + UNUSUAL_KEEP
     if not item.location.startswith("hot:") or record is None or record.tier is not Tier.WARM or until <= run.now:
@@ -84,7 +84,7 @@ def _incomplete(run: Run, dataset: Dataset, item: TrashRecord, record: UnitRecor
     return text if count < record.row_count else ""
 
 
-def jobs(run: Run, dataset: Dataset, due: Sequence[TrashRecord]) -> Iterator[Callable[[], list[Swept]]]:
+def jobs(run: SweepRun, dataset: Dataset, due: Sequence[TrashRecord]) -> Iterator[Callable[[], list[SweepResult]]]:
     """Yield one job for each table, each unit of files and each collection."""
     by_collection: dict[str, list[TrashRecord]] = {}
     for item in due:
@@ -101,12 +101,12 @@ def jobs(run: Run, dataset: Dataset, due: Sequence[TrashRecord]) -> Iterator[Cal
     yield from (partial(_drop_collection, run, dataset, name, items) for name, items in by_collection.items())
 
 
-def _listed(items: Sequence[TrashRecord]) -> list[Swept]:
+def _listed(items: Sequence[TrashRecord]) -> list[SweepResult]:
     reasons = {"files": "retention and undo window over"}
-    return [Swept(t.store, t.location, t.size_bytes, reasons.get(t.store, "undo window over")) for t in items]
+    return [SweepResult(t.store, t.location, t.size_bytes, reasons.get(t.store, "undo window over")) for t in items]
 
 
-def reclaim(run: Run, connection: Connection, items: Sequence[TrashRecord]) -> list[Swept]:
+def reclaim(run: SweepRun, connection: Connection, items: Sequence[TrashRecord]) -> list[SweepResult]:
     """Record that claimed copies are gone, and list them."""
     for item in items:
         ledger.reclaim(connection, item, run.actor)
@@ -114,7 +114,7 @@ def reclaim(run: Run, connection: Connection, items: Sequence[TrashRecord]) -> l
     return _listed(items)
 
 
-def _drop_table(run: Run, item: TrashRecord) -> list[Swept]:
+def _drop_table(run: SweepRun, item: TrashRecord) -> list[SweepResult]:
     with run.claim([item]) as (connection, free):
         if free and item.store == "hot":
             _drop_hot(run, item)
@@ -126,7 +126,7 @@ def _drop_table(run: Run, item: TrashRecord) -> list[Swept]:
         return reclaim(run, connection, free)
 
 
-def _drop_hot(run: Run, item: TrashRecord) -> None:
+def _drop_hot(run: SweepRun, item: TrashRecord) -> None:
     stores = run.stores
     moves = stores.ledger.moves(item.dataset, [State.COMMITTED, *OPEN_STATES], item.begin)
     move = next((move for move in moves if move.move_id == item.move_id and not move.details.undone_generation), None)
@@ -137,7 +137,7 @@ def _drop_hot(run: Run, item: TrashRecord) -> None:
         tables.drop(connection, item.location)
 
 
-def _drop_hidden(run: Run, dataset: Dataset, item: TrashRecord) -> list[Swept]:
+def _drop_hidden(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[SweepResult]:
     """Destroy a unit's range of the warm collection, unless readers use it again or a move is writing to it."""
     documents, collection, span = read_trash_location(run.stores, item.location)
     assert span is not None, "the warm collection is trashed by range"
@@ -149,12 +149,12 @@ def _drop_hidden(run: Run, dataset: Dataset, item: TrashRecord) -> list[Swept]:
             ledger.take_back(connection, free)
             return []
         if open_move and run.stores.ledger.move(open_move).target:
-            return [Swept.kept(item.store, item.location, "a move is writing to this range")]
+            return [SweepResult.kept(item.store, item.location, "a move is writing to this range")]
         documents.remove_range(collection, time_field(dataset), *span)
         return reclaim(run, connection, free)
 
 
-def _drop_collection(run: Run, dataset: Dataset, name: str, items: Sequence[TrashRecord]) -> list[Swept]:
+def _drop_collection(run: SweepRun, dataset: Dataset, name: str, items: Sequence[TrashRecord]) -> list[SweepResult]:
     """Drop a trash collection or, while other units still need it, delete the ranges of these items."""
     documents, collection, _ = read_trash_location(run.stores, name)
     with run.claim(items) as (connection, free):
@@ -170,7 +170,7 @@ def _drop_collection(run: Run, dataset: Dataset, name: str, items: Sequence[Tras
         return reclaim(run, connection, list(spans))
 
 
-def _drop_files(run: Run, dataset: Dataset, item: TrashRecord) -> list[Swept]:
+def _drop_files(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[SweepResult]:
     """Delete the objects of an expired unit in batches. An object that has been overwritten since is kept."""
     files, end = run.stores.files, _end_of(run, dataset, item)
     while True:
@@ -191,6 +191,6 @@ def _drop_files(run: Run, dataset: Dataset, item: TrashRecord) -> list[Swept]:
                 return reclaim(run, connection, free)
 
 
-def _end_of(run: Run, dataset: Dataset, item: TrashRecord) -> datetime:
+def _end_of(run: SweepRun, dataset: Dataset, item: TrashRecord) -> datetime:
     record = run.stores.ledger.unit(dataset.name, item.begin)
     return record.unit.end if record else unit_of(item.begin, dataset.unit)[1]

@@ -9,7 +9,7 @@ from contextlib import closing
 
 from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.lake_file import read_rows
-from tiering.lifecycle.work import Work, compared_columns, fingerprint_of, require_equal
+from tiering.lifecycle.work import MoveContext, compared_columns, fingerprint_of, require_equal
 from tiering.model import State, Tier
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
@@ -21,14 +21,14 @@ from tiering.stores.warm.segments import Segments, array_columns
 class TableCompression(TransitionEffects):
     """Replaces a warm partition by its compressed form."""
 
-    def seal(self, work: Work) -> MoveRecord:
+    def seal(self, work: MoveContext) -> MoveRecord:
         """Record the source. A warm partition has rejected writes since it was created."""
         unit = work.home(Tier.WARM)
         with work.stores.warm.transaction("measure", str(work.unit)) as connection:
             size = tables.size_bytes(connection, unit.location) or unit.size_bytes
         return work.advance_and_commit(State.SEALED, source=unit.location, bytes_before=size, row_count=unit.row_count)
 
-    def copy(self, work: Work) -> MoveRecord:
+    def copy(self, work: MoveContext) -> MoveRecord:
         """Write the compressed copy, either beside the rows or in place, depending on the engine.
 
         The rows are fingerprinted first, because compressing in place leaves no source to read afterwards. In that case
@@ -49,7 +49,7 @@ class TableCompression(TransitionEffects):
         details = MoveDetails(compressed_fingerprint=fingerprint_to_json(source))
         return work.advance_and_commit(State.COPIED, target=target, bytes_after=size, details=details)
 
-    def verify(self, work: Work) -> MoveRecord:
+    def verify(self, work: MoveContext) -> MoveRecord:
         """Compare the decompressed copy with the fingerprint that was taken before compression."""
         columns, subject, stores = work.stored_columns(), str(work.unit), work.stores
         with stores.warm.transaction("find", subject) as connection:
@@ -71,7 +71,7 @@ class TableCompression(TransitionEffects):
         require_equal(subject, source, found)
         return work.advance_and_commit(State.VERIFIED, row_count=source.row_count, details=details)
 
-    def commit(self, work: Work) -> MoveRecord:
+    def commit(self, work: MoveContext) -> MoveRecord:
         """Replace the rows with the compressed copy."""
         unit = work.home(Tier.WARM)
         with work.commit() as connection:

@@ -11,7 +11,7 @@ from tiering import errors
 from tiering.lifecycle.columns import record_layout, wanted
 from tiering.lifecycle.install import follow_columns
 from tiering.lifecycle.rows.seal import seal_rows
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, State, Transition
 from tiering.stores.ledger.columns import has_followed
 from tiering.stores.ledger.move_details import MoveDetails
@@ -30,7 +30,7 @@ AT_ONCE_BYTES_MAX = 256 << 10
 Columns = list[tuple[int, str, str, bool]]
 
 
-def seal(work: Work) -> MoveRecord:
+def seal(work: MoveContext) -> MoveRecord:
     """Seal what the owner's table has of a unit. That can be a partition in a merge too, if it was created again."""
     hot, dataset, unit = work.stores.hot, work.dataset, work.unit
     table = tables.hot_partition(unit)
@@ -75,7 +75,7 @@ def require_unaltered(connection: Connection, dataset: Dataset, columns: Columns
         raise errors.CommitConflict("lock", dataset.hot_table, "it was altered meanwhile", "Run it again.")
 
 
-def _prepare(work: Work, partition: str) -> None:
+def _prepare(work: MoveContext, partition: str) -> None:
     """Record the partition's name, and validate its bounds, so that it need not be scanned while writers wait."""
     with work.stores.hot.transaction("describe", partition) as connection:
         objects = existing.own_objects(connection, partition)
@@ -90,7 +90,7 @@ def _prepare(work: Work, partition: str) -> None:
         tables.validate_bounds(connection, partition)
 
 
-def _take(work: Work, partition: str, table: str) -> None:
+def _take(work: MoveContext, partition: str, table: str) -> None:
     """Make a partition, or else the unit's rows in the default partition, the sealed `table`."""
     dataset, unit, sealed = work.dataset, work.unit, tables.sealed_parent(work.dataset.name)
     columns = follow(work.stores, dataset)
@@ -117,7 +117,7 @@ def _take(work: Work, partition: str, table: str) -> None:
             late_guard.add_units(connection, dataset, [(unit.begin, unit.end)], table)
 
 
-def _guard(work: Work, connection: Connection, table: str) -> None:
+def _guard(work: MoveContext, connection: Connection, table: str) -> None:
     """Tell the triggers of the default partition about a sealed table's rows."""
     if work.record.transition is Transition.HOT_TO_WARM:
         late_guard.add_units(connection, work.dataset, [(work.unit.begin, work.unit.end)], table)

@@ -15,7 +15,7 @@ from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.install import create_units
 from tiering.lifecycle.rows.seal import seal_rows
 from tiering.lifecycle.tables import detach
-from tiering.lifecycle.work import Work, both, fingerprint_of, verify_copy
+from tiering.lifecycle.work import MoveContext, both, fingerprint_of, verify_copy
 from tiering.model import State, Tier, Transition
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.postgres import copy as pgcopy
@@ -28,7 +28,7 @@ from tiering.stores.postgres.locks import lock_exclusively
 class TableHotToWarm(CheckedTransitionEffects):
     """Moves a partition or an ordinary table's rows to the warm table."""
 
-    def seal(self, work: Work) -> MoveRecord:
+    def seal(self, work: MoveContext) -> MoveRecord:
         """Move the unit's partition from the hot parent to the sealed one, in one short transaction.
 
         Waits for writes in progress. Rows that arrive afterwards go to the late partition.
@@ -52,7 +52,7 @@ class TableHotToWarm(CheckedTransitionEffects):
             late_guard.note_unused(connection, sealed.name, work.unit, work.dataset)
         return work.advance_and_commit(State.SEALED, source=sealed.name, bytes_before=sealed.size_bytes)
 
-    def check(self, work: Work) -> CheckpointReport:
+    def check(self, work: MoveContext) -> CheckpointReport:
         """Validate the sealed rows with one scan in the hot database."""
         source, dataset, columns, before = work.record.source, work.dataset, work.columns(), work.row_count_before()
         with work.stores.hot.transaction("check", str(work.unit), read_only=True) as connection:
@@ -62,7 +62,7 @@ class TableHotToWarm(CheckedTransitionEffects):
                 connection, relation, dataset, work.unit, columns, before, is_unique, "sealed", is_late=is_late
             )
 
-    def copy(self, work: Work) -> MoveRecord:
+    def copy(self, work: MoveContext) -> MoveRecord:
         """Stream the rows into a stage table of the warm database. With one database there is nothing to copy."""
         if work.stores.is_one_database:
             return work.advance_and_commit(State.COPIED, target=tables.warm_partition(work.unit))
@@ -70,7 +70,7 @@ class TableHotToWarm(CheckedTransitionEffects):
         rows = copy_to_stage(work, work.record.source, stage)
         return work.advance_and_commit(State.COPIED, target=stage, row_count=rows)
 
-    def verify(self, work: Work) -> MoveRecord:
+    def verify(self, work: MoveContext) -> MoveRecord:
         """Compare the fingerprints that the two databases compute. With one database, the copy is the source."""
         if work.stores.is_one_database:
             return work.advance_and_commit(State.VERIFIED)
@@ -82,7 +82,7 @@ class TableHotToWarm(CheckedTransitionEffects):
         verify_copy(subject, source, target, work.record.bytes_before)
         return work.verified(row_count=source.row_count)
 
-    def commit(self, work: Work) -> MoveRecord:
+    def commit(self, work: MoveContext) -> MoveRecord:
         """Make the warm copy authoritative."""
         with work.commit() as connection:
             table = work.record.target
@@ -100,7 +100,7 @@ class TableHotToWarm(CheckedTransitionEffects):
             return work.advance(connection, State.COMMITTED, target=location, bytes_after=size)
 
 
-def _add_bounds_constraint(work: Work) -> None:
+def _add_bounds_constraint(work: MoveContext) -> None:
     """Give the partition a validated CHECK of its bounds, so that attaching it needs no scan. Users' may lack one."""
     hot, subject = work.stores.hot, f"bounds of {work.unit}"
     with hot.transaction("state", subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -111,7 +111,7 @@ def _add_bounds_constraint(work: Work) -> None:
         tables.validate_bounds(connection, partition.name)
 
 
-def _fence(work: Work) -> tables.Partition | None:
+def _fence(work: MoveContext) -> tables.Partition | None:
     hot, sealed = tables.hot_parent(work.dataset), tables.sealed_parent(work.dataset.name)
     with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partition = tables.find(connection, work.dataset, hot, work.unit)
@@ -125,7 +125,7 @@ def _fence(work: Work) -> tables.Partition | None:
         return partition or tables.find(connection, work.dataset, sealed, work.unit)
 
 
-def create_stage(work: Work, stage: str) -> None:
+def create_stage(work: MoveContext, stage: str) -> None:
     """Create an empty stage table in the warm database, replacing that of an earlier attempt."""
     with work.stores.warm.transaction("stage", str(work.unit)) as connection:
         work.stores.ledger.require_lease(connection, work.record)
@@ -134,7 +134,7 @@ def create_stage(work: Work, stage: str) -> None:
         tables.create_like(connection, stage, parent, work.unit, work.dataset)
 
 
-def copy_to_stage(work: Work, source: str, stage: str) -> int:
+def copy_to_stage(work: MoveContext, source: str, stage: str) -> int:
     """Stream a hot table into a new stage table of the warm database, and return the row count."""
     stores, columns = work.stores, work.columns()
     create_stage(work, stage)
@@ -146,7 +146,7 @@ def copy_to_stage(work: Work, source: str, stage: str) -> int:
     return rows
 
 
-def retire_source(work: Work) -> None:
+def retire_source(work: MoveContext) -> None:
     """Retire the hot copy of a committed move (two databases only). Idempotent."""
     if work.stores.is_one_database or work.record.transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
         return

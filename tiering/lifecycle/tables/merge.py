@@ -16,7 +16,7 @@ from tiering.lifecycle.columns import recorded_fingerprint
 from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.rows.seal import seal_rows
 from tiering.lifecycle.tables import detach, hot_to_warm
-from tiering.lifecycle.work import Work, fingerprint_of, require_equal, verify_copy
+from tiering.lifecycle.work import MoveContext, fingerprint_of, require_equal, verify_copy
 from tiering.model import Column, Fingerprint, State, Tier
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.ledger.move_details import MoveDetails
@@ -40,7 +40,7 @@ from tiering.stores.warm.rehydrate import forget_copy
 class TableMerge(CheckedTransitionEffects):
     """Builds a unit's next generation from its copy and its late rows."""
 
-    def seal(self, work: Work) -> MoveRecord:
+    def seal(self, work: MoveContext) -> MoveRecord:
         """Move the current late rows into a sealed table. Rows that arrive afterwards wait for the next merge."""
         work.columns()  # raises on an incompatible type change before anything has moved
         if work.moves_by_rows():
@@ -59,11 +59,11 @@ class TableMerge(CheckedTransitionEffects):
             size = tables.size_bytes(connection, table)
         return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
 
-    def check(self, work: Work) -> CheckpointReport:
+    def check(self, work: MoveContext) -> CheckpointReport:
         """Validate the sealed late rows, like any others that leave the hot tier."""
         return hot_to_warm.TableHotToWarm().check(work)
 
-    def copy(self, work: Work) -> MoveRecord:
+    def copy(self, work: MoveContext) -> MoveRecord:
         """Build the merged unit in a stage table. For a cold unit, also write and upload the new lake file."""
         old = work.home()
         columns, stored = work.columns(), work.stored_columns()
@@ -79,7 +79,7 @@ class TableMerge(CheckedTransitionEffects):
             return lake_file.write_object(work, identifier(stage), stored)
         return work.advance_and_commit(State.COPIED, target=stage)
 
-    def verify(self, work: Work) -> MoveRecord:
+    def verify(self, work: MoveContext) -> MoveRecord:
         """Verify that the merged unit consists of exactly the late rows and the old rows that they do not replace."""
         old, subject = work.home(), str(work.unit)
         columns, stored = work.columns(), work.stored_columns()
@@ -101,7 +101,7 @@ class TableMerge(CheckedTransitionEffects):
             require_equal(f"{subject} (older rows)", before, kept)
         return work.verified(details=details)
 
-    def commit(self, work: Work) -> MoveRecord:
+    def commit(self, work: MoveContext) -> MoveRecord:
         """Replace the old copy with the merged one and retire the late rows."""
         old, stage = work.home(), work.record.details.stage_table
         trash = tables.trash_table(work.unit, work.record.move_id, "hot")
@@ -117,7 +117,7 @@ class TableMerge(CheckedTransitionEffects):
             return work.at(record).advance(connection, State.COMMITTED, details=superseding(old))
 
 
-def stage_unit(work: Work, old: UnitRecord) -> str:
+def stage_unit(work: MoveContext, old: UnitRecord) -> str:
     """Copy the rows of a unit's present copy to a new stage table, and return its name."""
     stage, stored = tables.stage_table(work.unit, "rows"), work.stored_columns()
     hot_to_warm.create_stage(work, stage)
@@ -130,7 +130,7 @@ def stage_unit(work: Work, old: UnitRecord) -> str:
     return stage
 
 
-def swap(work: Work, connection: Connection, old: UnitRecord, stage: str) -> MoveRecord:
+def swap(work: MoveContext, connection: Connection, old: UnitRecord, stage: str) -> MoveRecord:
     """Make the stage table, or the object written from it, the unit's copy, and trash the old one."""
     if old.tier is Tier.COLD:
         forget_copy(connection, work.stores.warm_tables, work.dataset, work.unit.begin)
@@ -147,14 +147,14 @@ def swap(work: Work, connection: Connection, old: UnitRecord, stage: str) -> Mov
     return work.advance(connection, State.COMMITTED, target=location, bytes_after=size)
 
 
-def _retire_table(work: Work, connection: Connection, table: str, kind: str) -> None:
+def _retire_table(work: MoveContext, connection: Connection, table: str, kind: str) -> None:
     if tables.exists(connection, table):
         trash = tables.trash_table(work.unit, work.record.move_id, kind)
         tables.rename(connection, table, trash)
         work.trash(connection, "warm", trash)
 
 
-def _late_in_warm(work: Work) -> str:
+def _late_in_warm(work: MoveContext) -> str:
     """Return a table in the warm database that holds the late rows: the sealed table itself, or a copy of it."""
     if work.stores.is_one_database:
         return work.record.source
@@ -163,7 +163,7 @@ def _late_in_warm(work: Work) -> str:
     return stage
 
 
-def _load_cold(work: Work, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
+def _load_cold(work: MoveContext, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
     """Load a cold unit into the stage table and verify it against the fingerprint recorded at its export."""
     stores, expected = work.stores, None
     with lake_file.fetched(stores, old) as file, stores.warm.transaction("load", str(old.unit)) as writing:
@@ -182,7 +182,7 @@ def _insert(connection: Connection, stage: str, relation: sql.Composable, column
     execute_format(connection, "INSERT INTO {} ({}) SELECT {} FROM {}", stage, listed, listed, relation)
 
 
-def _overlay(connection: Connection, stage: str, late: str, work: Work, columns: tuple[Column, ...]) -> None:
+def _overlay(connection: Connection, stage: str, late: str, work: MoveContext, columns: tuple[Column, ...]) -> None:
     """Upsert the late rows into the stage table by key."""
     same = sql.SQL(" AND ").join(sql.SQL("s.{0} = l.{0}").format(sql.Identifier(name)) for name in work.dataset.key)
     execute_format(connection, "DELETE FROM {} s USING {} l WHERE {}", stage, late, same)
@@ -190,7 +190,7 @@ def _overlay(connection: Connection, stage: str, late: str, work: Work, columns:
 
 
 def fingerprint_by_keys(
-    work: Work, relation: sql.Composable, late: str, columns: tuple[Column, ...], *, is_late: bool
+    work: MoveContext, relation: sql.Composable, late: str, columns: tuple[Column, ...], *, is_late: bool
 ) -> Fingerprint:
     """Fingerprint the rows of a relation whose key is (`is_late`) or is not among the late rows."""
     same = sql.SQL(" AND ").join(sql.SQL("r.{0} = l.{0}").format(sql.Identifier(name)) for name in work.dataset.key)

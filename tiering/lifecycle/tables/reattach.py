@@ -12,7 +12,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.rows.give_back import Returned, give_back
+from tiering.lifecycle.rows.give_back import ReturnedRows, give_back
 from tiering.lifecycle.tables.detach import follow, require_unaltered
 from tiering.lifecycle.work import retrying
 from tiering.model import Dataset, State, Unit
@@ -27,7 +27,7 @@ from tiering.stores.postgres.locks import lock_briefly
 _patiently = retrying(errors.CommitConflict, attempts=8, pause=0.05)
 
 
-def reattach(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> Returned:
+def reattach(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> ReturnedRows:
     """Return the rows of a unit's sealed table, and drop it. Newer rows with the same keys win. Can be repeated.
 
     If a constraint refuses a row, the sealed table stays, visible to readers, and the result names the constraint.
@@ -47,12 +47,12 @@ def reattach(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> Return
         return returned
     try:
         if present:
-            return Returned(_patiently(_fill, stores, dataset, unit, table, present.name))
-        return Returned(_patiently(_attach, stores, dataset, unit, table, name, known.partition_objects))
+            return ReturnedRows(_patiently(_fill, stores, dataset, unit, table, present.name))
+        return ReturnedRows(_patiently(_attach, stores, dataset, unit, table, name, known.partition_objects))
     except errors.TieringError as exc:
         if not existing.is_violation(exc):
             raise
-        return Returned(0, f"{dataset.hot_table} refuses rows of {table}: {exc.cause}")
+        return ReturnedRows(0, f"{dataset.hot_table} refuses rows of {table}: {exc.cause}")
 
 
 def _attach(stores: Stores, dataset: Dataset, unit: Unit, table: str, name: str, objects: list[list[str]]) -> int:

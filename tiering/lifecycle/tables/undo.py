@@ -9,9 +9,9 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.columns import initial_defaults, wanted, wanted_compressed
-from tiering.lifecycle.plan.undo import Return
+from tiering.lifecycle.plan.undo import UndoPlan
 from tiering.lifecycle.tables import hot_to_warm
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Tier, Unit
 from tiering.stores.ledger import trash as ledger
 from tiering.stores.ledger.columns import follow, tag_columns
@@ -35,7 +35,7 @@ def _is_sealed(connection: Connection, table: str, dataset: str) -> bool:
 
 
 @contextmanager
-def in_hot(work: Work, connection: Connection) -> Iterator[Connection]:
+def in_hot(work: MoveContext, connection: Connection) -> Iterator[Connection]:
     """Yield a transaction of the hot database: the ledger's own if possible, or else one that commits before it."""
     stores = work.stores
     separate = stores.hot.transaction("undo", work.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS)
@@ -43,7 +43,7 @@ def in_hot(work: Work, connection: Connection) -> Iterator[Connection]:
         yield hot
 
 
-def cancel(work: Work, connection: Connection) -> None:
+def cancel(work: MoveContext, connection: Connection) -> None:
     """Give back the late rows that an open move has sealed. Its stage tables are left to the sweep."""
     name, sealed = work.dataset.name, tables.hot_partition(work.unit)
     trash = tables.trash_table(work.unit, work.record.move_id, "hot")
@@ -55,7 +55,7 @@ def cancel(work: Work, connection: Connection) -> None:
             work.trash(connection, "hot", trash, work.record.bytes_before)
 
 
-def give_back(work: Work, connection: Connection, way: Return) -> int:
+def give_back(work: MoveContext, connection: Connection, way: UndoPlan) -> int:
     """Copy the trashed late rows to the late partition, except keys that it has a newer row for; return how many exist.
 
     With two databases this commits first. If the undo then fails, the next merge applies the same rows again.
@@ -70,11 +70,11 @@ def give_back(work: Work, connection: Connection, way: Return) -> int:
     return count
 
 
-def _return_rows(work: Work, hot: Connection, table: str, field_ids: Mapping[str, int]) -> None:
+def _return_rows(work: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]) -> None:
     return_rows(hot, table, work.dataset, trashed_names(work, hot, table, field_ids), initial_defaults(work.columns()))
 
 
-def trashed_names(work: Work, hot: Connection, table: str, field_ids: Mapping[str, int]) -> dict[str, str]:
+def trashed_names(work: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]) -> dict[str, str]:
     """Map the hot table's columns to a trashed table's by field id, because they may have been renamed since."""
     present = {name for name, _, _ in tables.described_columns(hot, table)}
     then = {field_id: name for name, field_id in field_ids.items()}
@@ -82,13 +82,13 @@ def trashed_names(work: Work, hot: Connection, table: str, field_ids: Mapping[st
     return {new: old for new, old in names.items() if old in present}
 
 
-def retire(work: Work, connection: Connection, way: Return) -> None:
+def retire(work: MoveContext, connection: Connection, way: UndoPlan) -> None:
     """Move the present warm table to the trash, unless it is missing."""
     if way.present.tier is Tier.WARM and tables.parent_of(connection, way.present.location):
         work.trash_partition(connection, way.present, "undone")
 
 
-def reinstate(work: Work, connection: Connection, way: Return, unit: Unit) -> UnitRecord:
+def reinstate(work: MoveContext, connection: Connection, way: UndoPlan, unit: Unit) -> UnitRecord:
     """Make a trashed table the unit's warm copy, with the columns that the warm table has now."""
     assert way.copy is not None, "a table's unit returns to the warm tier only with a copy"
     table, dataset, warm = way.copy.location, work.dataset, work.stores.warm_tables

@@ -12,7 +12,7 @@ from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
 from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.lake_file import publish, verify_object, warm_relation, write_object
-from tiering.lifecycle.work import Work, copied_at_check
+from tiering.lifecycle.work import MoveContext, copied_at_check
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
@@ -20,7 +20,7 @@ from tiering.stores.postgres import partitions as tables
 from tiering.suite_files import load_suite
 
 
-class Precheck:
+class ExportValidator:
     """Validates rows in Arrow as they are exported. Their key must be known to be unique."""
 
     def __init__(self, dataset: Dataset, unit: Unit, columns: Sequence[Column]) -> None:
@@ -47,11 +47,11 @@ class Precheck:
 class TableWarmToCold(CheckedTransitionEffects):
     """Exports a warm unit to the lake."""
 
-    def seal(self, work: Work) -> MoveRecord:
+    def seal(self, work: MoveContext) -> MoveRecord:
         """Record the source. A warm partition has rejected writes since it was created."""
         return work.seal_unit(work.home(Tier.WARM))
 
-    def check(self, work: Work) -> CheckpointReport:
+    def check(self, work: MoveContext) -> CheckpointReport:
         """Validate the rows, during the export if possible. The object of a unit that fails is not uploaded."""
         warm, dataset, unit, columns = work.stores.warm, work.dataset, work.unit, work.stored_columns()
         relation = warm_relation(work, columns)
@@ -66,7 +66,7 @@ class TableWarmToCold(CheckedTransitionEffects):
 
         if work.record.forced_because or not is_unique:
             return scan()
-        precheck = Precheck(dataset, unit, columns)
+        precheck = ExportValidator(dataset, unit, columns)
         reports: list[CheckpointReport] = []
 
         def validated(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -79,20 +79,20 @@ class TableWarmToCold(CheckedTransitionEffects):
             write_object(work, relation, columns, validated, State.SEALED)
         return reports[0]
 
-    def copy(self, work: Work) -> MoveRecord:
+    def copy(self, work: MoveContext) -> MoveRecord:
         """Stream the unit into a Parquet object, unless the check step already did."""
         if copied := copied_at_check(work):
             return copied
         columns = work.stored_columns()
         return write_object(work, warm_relation(work, columns), columns)
 
-    def verify(self, work: Work) -> MoveRecord:
+    def verify(self, work: MoveContext) -> MoveRecord:
         """Read the whole object back and compare it with the source."""
         columns = work.stored_columns()
         fingerprint = verify_object(work, warm_relation(work, columns), columns)
         return work.verified(details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint)))
 
-    def commit(self, work: Work) -> MoveRecord:
+    def commit(self, work: MoveContext) -> MoveRecord:
         """Publish the object and retire the warm partition in one transaction."""
         unit = work.home(Tier.WARM)
         with work.commit() as connection:

@@ -10,16 +10,16 @@ from typing import Any
 from markupsafe import Markup
 
 from tiering.model.text import significant
-from tiering.monitor.plan.cost import Month
+from tiering.monitor.plan.cost import MonthlyCost
 from tiering.monitor.plan.data_map import TIERS
-from tiering.monitor.plan.metrics import Metric, shown
+from tiering.monitor.plan.metrics import MetricDefinition, shown
 
 Points = Sequence[tuple[float, float | None]]
 DURATIONS = (172_800, 7200, 120)
 """The durations from which `shown_seconds` writes days, hours and minutes."""
 
 
-def cost_chart(months: Sequence[Month]) -> Markup:
+def cost_chart(months: Sequence[MonthlyCost]) -> Markup:
     """Draw each month's cost, stacked by tier."""
     chart = _chart("StackedBar", _ticks(max(month.total for month in months)), significant, width=440, height=150)
     chart.x_labels = ["now", *(f"{month.at:%b}" for month in months[1:])]
@@ -28,7 +28,9 @@ def cost_chart(months: Sequence[Month]) -> Markup:
     return _render(chart, "Monthly cost by tier, now and in the next twelve months")
 
 
-def metric_chart(metric: Metric, lines: Sequence[Points], limit: float | None, begin: float, end: float) -> Markup:
+def metric_chart(
+    metric: MetricDefinition, lines: Sequence[Points], limit: float | None, begin: float, end: float
+) -> Markup:
     """Draw a metric's series from zero up. The first line is the alert's threshold, if the values come near it."""
     top = max((value or 0.0 for line in lines for _, value in line), default=0.0)
     top = max(top, (limit or 0.0) / 10)  # so that noise far below the threshold looks flat

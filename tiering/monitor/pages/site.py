@@ -15,10 +15,10 @@ from tiering import errors
 from tiering.model import Tier
 from tiering.monitor.pages.charts import cost_chart, metric_chart
 from tiering.monitor.pages.rendering import render
-from tiering.monitor.pages.sources import Snapshot, Sources, UnitRow
+from tiering.monitor.pages.sources import CollectedValue, PageSources, UnitRow
 from tiering.monitor.plan import attention
 from tiering.monitor.plan.alerts import ALERTS
-from tiering.monitor.plan.attention import CHECK_SERVERS, CRITICAL, Issue
+from tiering.monitor.plan.attention import CHECK_SERVERS, CRITICAL, AttentionItem
 from tiering.monitor.plan.cost import forecast
 from tiering.monitor.plan.data_map import TIERS
 from tiering.monitor.plan.groups import GROUPS, group_of
@@ -42,7 +42,7 @@ UNIT_FILTERS: Mapping[str, Callable[[UnitRow], object]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class MonitorSite:
     """Renders the pages.
 
     Attributes:
@@ -53,7 +53,7 @@ class Site:
     """
 
     poller: Poller
-    sources: Sources | None = None
+    sources: PageSources | None = None
     prefect_url: str = ""
     wait_seconds: float = 3.0
     delivery_problems: Callable[[], list[str]] = list
@@ -76,24 +76,26 @@ class Site:
                 page, values = "metrics", self._metrics(group, options)
             case _:
                 raise errors.NotFound("show", "this page", "it does not exist", "Try /, /metrics or /data-docs/.")
-        values["snapshots"] = [value for value in values.values() if isinstance(value, Snapshot)]
+        values["snapshots"] = [value for value in values.values() if isinstance(value, CollectedValue)]
         values |= {"root": "../" * path.count("/") or "./", "prefect_url": self.prefect_url, "state": self.poller.state}
         return "text/html; charset=utf-8", render(f"{page}.html", page=page, **values).encode()
 
     def _overview(self, deadline: float) -> dict[str, Any]:
-        data: Snapshot[Any] = Snapshot()
-        coverage: Snapshot[Any] = Snapshot()
+        data: CollectedValue[Any] = CollectedValue()
+        coverage: CollectedValue[Any] = CollectedValue()
         if self.sources:
             started = self.sources.data.refresh(), self.sources.coverage.refresh()
             data, coverage = started[0].wait(deadline), started[1].wait(deadline)
         maps = data.value.maps if data.value else []
         risks = list(attention.in_recovery(coverage.value)) if coverage.value else []
         unread = {"The data map is not available": data.error, "The backups cannot be read": coverage.error}
-        issues = [Issue(CRITICAL, title, exc.cause, exc.hint or CHECK_SERVERS) for title, exc in unread.items() if exc]
+        issues = [
+            AttentionItem(CRITICAL, title, exc.cause, exc.hint or CHECK_SERVERS) for title, exc in unread.items() if exc
+        ]
         alerts = list(attention.in_metrics(self.poller.state))
         if problems := self.delivery_problems():
             remedy = "They are retried for three days. Check `TIERING_NOTIFY_URLS` with `tiering alerts test`."
-            issues.append(Issue(CRITICAL, "Notifications are not delivered", "; ".join(problems), remedy))
+            issues.append(AttentionItem(CRITICAL, "Notifications are not delivered", "; ".join(problems), remedy))
         months = forecast(maps, data.value.prices, data.at) if data.value and data.at else []
         return {
             "data": data,
@@ -125,7 +127,7 @@ class Site:
         return {"group": group, "groups": GROUPS, "range": chosen, "ranges": RANGES, "cards": cards, "missing": missing}
 
 
-def _dataset(sources: Sources, name: str, options: Mapping[str, str], deadline: float) -> dict[str, Any]:
+def _dataset(sources: PageSources, name: str, options: Mapping[str, str], deadline: float) -> dict[str, Any]:
     started = sources.units(name).refresh(), sources.data.refresh()
     units, data = started[0].wait(deadline), started[1].wait(deadline)
     matching = {label: list(filter(test, units.value or ())) for label, test in UNIT_FILTERS.items()}

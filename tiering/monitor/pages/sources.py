@@ -31,7 +31,7 @@ KEEP_SECONDS, KEEP_SECONDS_MAX, KEEP_FACTOR = 15.0, 900.0, 20
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot(Generic[T]):
+class CollectedValue(Generic[T]):
     """The result of a collection that began at `at`, or its error. Empty until the first collection ends."""
 
     at: datetime | None = None
@@ -40,17 +40,17 @@ class Snapshot(Generic[T]):
     is_refreshing: bool = False
 
 
-class Cached(Generic[T]):
+class CachedCollection(Generic[T]):
     """A value that is collected in a thread of its own, by one collection at a time."""
 
     def __init__(self, collect: Callable[[datetime], T], is_reused: bool = True) -> None:
         self._collect, self._is_reused = collect, is_reused
-        self._snapshot: Snapshot[T] = Snapshot()
+        self._snapshot: CollectedValue[T] = CollectedValue()
         self._expires_at = float("-inf")
         self._lock, self._idle = threading.Lock(), threading.Event()
         self._idle.set()
 
-    def refresh(self) -> Cached[T]:
+    def refresh(self) -> CachedCollection[T]:
         """Start a collection if the result is too old."""
         with self._lock:
             if self._idle.is_set() and (time.monotonic() >= self._expires_at or not self._is_reused):
@@ -58,7 +58,7 @@ class Cached(Generic[T]):
                 threading.Thread(target=self._run, name="page data", daemon=True).start()
         return self
 
-    def wait(self, deadline: float) -> Snapshot[T]:
+    def wait(self, deadline: float) -> CollectedValue[T]:
         """Return the result, or the previous one if the collection is still running at this monotonic time."""
         is_done = self._idle.wait(max(0.0, deadline - time.monotonic()))
         return replace(self._snapshot, is_refreshing=not is_done)
@@ -66,19 +66,19 @@ class Cached(Generic[T]):
     def _run(self) -> None:
         began, now, keep_seconds = time.monotonic(), datetime.now(UTC), KEEP_SECONDS
         unexpected = errors.PermanentError("collect", "the page's data", "an internal error", "See the monitor's log.")
-        snapshot: Snapshot[T] = Snapshot(now, error=unexpected)
+        snapshot: CollectedValue[T] = CollectedValue(now, error=unexpected)
         try:
-            snapshot = Snapshot(now, self._collect(now))
+            snapshot = CollectedValue(now, self._collect(now))
             keep_seconds = min(max(KEEP_SECONDS, KEEP_FACTOR * (time.monotonic() - began)), KEEP_SECONDS_MAX)
         except errors.TieringError as exc:
-            snapshot = Snapshot(now, error=exc)
+            snapshot = CollectedValue(now, error=exc)
         finally:
             self._snapshot, self._expires_at = snapshot, time.monotonic() + keep_seconds
             self._idle.set()
 
 
 @dataclass(frozen=True, slots=True)
-class Data:
+class PricedDataMap:
     """The data map, and the prices of the policy file that it was collected under."""
 
     maps: list[DatasetMap]
@@ -96,26 +96,26 @@ class UnitRow:
     run: str
 
 
-class Sources:
+class PageSources:
     """What the pages show besides the metrics. Without `is_reused`, every request collects it again."""
 
     def __init__(self, settings: Settings, stores: Stores, is_reused: bool = True) -> None:
         self._settings, self._opened, self._is_reused = settings, stores, is_reused
-        self._units: dict[str, Cached[list[UnitRow]]] = {}
-        self.data = Cached(self._collect_data, is_reused)
-        self.coverage = Cached(CoverageCollector(settings), is_reused)
+        self._units: dict[str, CachedCollection[list[UnitRow]]] = {}
+        self.data = CachedCollection(self._collect_data, is_reused)
+        self.coverage = CachedCollection(CoverageCollector(settings), is_reused)
 
-    def units(self, dataset: str) -> Cached[list[UnitRow]]:
+    def units(self, dataset: str) -> CachedCollection[list[UnitRow]]:
         """Return the source of a dataset's units, newest first. Raises NotFound if there is no such dataset."""
         dataset_named(self._stores(), dataset)
-        return self._units.setdefault(dataset, Cached(partial(self._collect_units, dataset), self._is_reused))
+        return self._units.setdefault(dataset, CachedCollection(partial(self._collect_units, dataset), self._is_reused))
 
     def _stores(self) -> Stores:
         return replace(self._opened, policies=load_policies(self._settings.policies))
 
-    def _collect_data(self, now: datetime) -> Data:
+    def _collect_data(self, now: datetime) -> PricedDataMap:
         stores = self._stores()
-        return Data(collect_maps(stores), stores.policies.prices)
+        return PricedDataMap(collect_maps(stores), stores.policies.prices)
 
     def _collect_units(self, name: str, now: datetime) -> list[UnitRow]:
         stores = self._stores()

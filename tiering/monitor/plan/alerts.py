@@ -18,7 +18,7 @@ GAP_SECONDS = 300.0
 HOUR, DAY, WEEK = 3600.0, 86_400.0, 7 * 86_400.0
 
 
-class Severity(StrEnum):
+class AlertSeverity(StrEnum):
     """How urgently an alert needs attention."""
 
     CRITICAL = "critical"
@@ -26,7 +26,7 @@ class Severity(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Alert:
+class AlertRule:
     """An alert rule.
 
     Attributes:
@@ -45,7 +45,7 @@ class Alert:
     metric: str
     limit: float
     for_seconds: float
-    severity: Severity
+    severity: AlertSeverity
     text: str
     remedy: str
     is_below: bool = False
@@ -54,91 +54,91 @@ class Alert:
 
 
 ALERTS = (
-    Alert("CacheHitRatioLow", "cache_hit_ratio", 0.8, 300, Severity.CRITICAL,
+    AlertRule("CacheHitRatioLow", "cache_hit_ratio", 0.8, 300, AlertSeverity.CRITICAL,
           "The cache hit ratio is low.",
           "If Redis was restarted, refill it with `tiering warm --any-day`.", is_below=True,
           traffic=("cache_reads_per_second", 1.0)),
-    Alert("QueriesSlow", "query_execution_time_p95", 1.0, 300, Severity.CRITICAL,
+    AlertRule("QueriesSlow", "query_execution_time_p95", 1.0, 300, AlertSeverity.CRITICAL,
           "The p95 query latency is above one second.",
           "Check for blocked queries: `SELECT pid, pg_blocking_pids(pid), query FROM pg_stat_activity`."),
-    Alert("ReplicationLags", "replication_lag", 60.0, 60, Severity.CRITICAL,
+    AlertRule("ReplicationLags", "replication_lag", 60.0, 60, AlertSeverity.CRITICAL,
           "A replica is more than a minute behind.",
           "Check that the replica is up and has disk space. Never drop the slot `tiering`: backups depend on it."),
-    Alert("RegionFarBehind", "region_lag", 30.0, 0, Severity.CRITICAL,
+    AlertRule("RegionFarBehind", "region_lag", 30.0, 0, AlertSeverity.CRITICAL,
           "The replication lag to another region exceeds the RPO.",
           "`tiering regions` shows the store and whether it can take over; see docs/runbooks/alerts.md."),
-    Alert("ErrorRateHigh", "error_rate", 0.05, 120, Severity.CRITICAL,
+    AlertRule("ErrorRateHigh", "error_rate", 0.05, 120, AlertSeverity.CRITICAL,
           "More than 5% of calls fail.",
           "`tiering health` shows which store is unreachable; then see docs/runbooks/server-down.md.",
           traffic=("throughput_requests_per_second", 0.2)),
-    Alert("StoreSilent", "silence", 300.0, 0, Severity.CRITICAL,
+    AlertRule("StoreSilent", "silence", 300.0, 0, AlertSeverity.CRITICAL,
           "A server has not responded for five minutes.",
           "`tiering status` shows what is running; `tiering doctor` shows why a server refuses connections."),
-    Alert("StoresDiverged", "divergences", 0.0, 0, Severity.CRITICAL,
+    AlertRule("StoresDiverged", "divergences", 0.0, 0, AlertSeverity.CRITICAL,
           "The stores are at different points in time. Moves and the sweep have stopped, and some queries fail.",
           "Finish the restore or failover, then run `tiering reconcile`; see docs/runbooks/reconcile.md."),
-    Alert("UnusualExpiry", "unusually_expired_units", 0.0, 0, Severity.CRITICAL,
+    AlertRule("UnusualExpiry", "unusually_expired_units", 0.0, 0, AlertSeverity.CRITICAL,
           "An expiry took an unusual share of a dataset, or followed a shortened retention or a load of old rows.",
           "`tiering undo` lists the units, and until when they can be brought back; see docs/runbooks/undo.md.",
           repeat_seconds=DAY),
-    Alert("LakeObjectDamaged", "damaged_objects", 0.0, 0, Severity.CRITICAL,
+    AlertRule("LakeObjectDamaged", "damaged_objects", 0.0, 0, AlertSeverity.CRITICAL,
           "A lake object is missing or damaged.",
           "`tiering scrub` repairs it if an intact copy exists; see docs/runbooks/damaged-object.md.",
           repeat_seconds=DAY),
-    Alert("GatewayDown", "gateway_unreachable_documents", 0.0, 60, Severity.CRITICAL,
+    AlertRule("GatewayDown", "gateway_unreachable_documents", 0.0, 60, AlertSeverity.CRITICAL,
           "Documents are trimmed, and no gateway is running.",
           "Start `tiering gateway`. Do not connect the application to the server itself before `tiering untier`."),
-    Alert("GatewayRecallsFail", "gateway_failed_recalls", 0.0, 0, Severity.CRITICAL,
+    AlertRule("GatewayRecallsFail", "gateway_failed_recalls", 0.0, 0, AlertSeverity.CRITICAL,
           "The gateway refuses commands, because it cannot recall their documents.",
           "Its log has the cause; see docs/guides/gateway.md."),
-    Alert("RunFailed", "run_failed", 0.0, 60, Severity.CRITICAL,
+    AlertRule("RunFailed", "run_failed", 0.0, 60, AlertSeverity.CRITICAL,
           "A flow run has failed.",
           "Its log in Prefect has the cause. Correct that, then repeat it: `prefect deployment run DEPLOYMENT`.",
           repeat_seconds=WEEK),
-    Alert("BackupOverdue", "backup_overdue", 0.0, 1800, Severity.CRITICAL,
+    AlertRule("BackupOverdue", "backup_overdue", 0.0, 1800, AlertSeverity.CRITICAL,
           "A backup is overdue.",
           "Check the runs of the flow `backup` in Prefect, and that its schedule is on. `tiering backup STORE` takes "
           "one now.", repeat_seconds=WEEK),
-    Alert("ArchiveGap", "archive_gaps", 0.0, 300, Severity.CRITICAL,
+    AlertRule("ArchiveGap", "archive_gaps", 0.0, 300, AlertSeverity.CRITICAL,
           "The WAL or oplog archive has a gap or lags, so some times cannot be recovered.",
           "Check that the archiver runs (`tiering status`), and that `tiering backups` lists a full backup after the "
           "gap.", repeat_seconds=WEEK),
-    Alert("RunCrashed", "run_crashed", 0.0, 60, Severity.WARNING,
+    AlertRule("RunCrashed", "run_crashed", 0.0, 60, AlertSeverity.WARNING,
           "The process of a flow run has died.",
           "The next run resumes its work; `prefect deployment run DEPLOYMENT` starts one now. If the machine was not "
           "restarted, check its memory.", repeat_seconds=WEEK),
-    Alert("RunsLate", "run_delay", 300.0, 600, Severity.WARNING,
+    AlertRule("RunsLate", "run_delay", 300.0, 600, AlertSeverity.WARNING,
           "Flow runs do not start on time.",
           "`tiering doctor` shows whether a worker is online. If so, look in Prefect for the runs that occupy it.",
           repeat_seconds=WEEK),
-    Alert("UnitQuarantined", "dataset_quarantines", 0.0, 0, Severity.WARNING,
+    AlertRule("UnitQuarantined", "dataset_quarantines", 0.0, 0, AlertSeverity.WARNING,
           "A unit is quarantined, and does not move.",
           "`tiering explain DATASET` has the cause. Correct the rows or the suite, then run `tiering release UNIT`.",
           repeat_seconds=WEEK),
-    Alert("LakeObjectRepaired", "repaired_objects", 0.0, 0, Severity.WARNING,
+    AlertRule("LakeObjectRepaired", "repaired_objects", 0.0, 0, AlertSeverity.WARNING,
           "A missing or damaged lake object was restored from another copy.",
           "No row is lost. Unless it follows a restore or failover, find out what deleted or changed the object.",
           repeat_seconds=WEEK),
-    Alert("RegionBehind", "region_lag", 10.0, 0, Severity.WARNING,
+    AlertRule("RegionBehind", "region_lag", 10.0, 0, AlertSeverity.WARNING,
           "Replication to another region is lagging.",
           "Check the network link between the regions. `tiering regions` lists every replica.", repeat_seconds=DAY),
-    Alert("FollowLags", "follow_lag", HOUR, 0, Severity.WARNING,
+    AlertRule("FollowLags", "follow_lag", HOUR, 0, AlertSeverity.WARNING,
           "What TradingAgents-CN wrote in the last hour or more has not been copied.",
           "`tiering adopt follow --once` shows why a round fails.", repeat_seconds=DAY),
-    Alert("BarsStale", "platform_bar_age", 6 * HOUR, 0, Severity.WARNING,
+    AlertRule("BarsStale", "platform_bar_age", 6 * HOUR, 0, AlertSeverity.WARNING,
           "The daily bars of TradingAgents-CN lack the previous trading day.",
           "Check the platform's sync job and its vendor's token, unless FollowLags fires too.", repeat_seconds=DAY),
-    Alert("StorageFills", "storage_utilization", 0.8, 600, Severity.WARNING,
+    AlertRule("StorageFills", "storage_utilization", 0.8, 600, AlertSeverity.WARNING,
           "A disk is more than 80% full.",
           "Find out what is growing: docs/runbooks/full-disk-or-bucket.md.", repeat_seconds=DAY),
-    Alert("ConnectionPoolFills", "connection_pool_utilization", 0.7, 300, Severity.WARNING,
+    AlertRule("ConnectionPoolFills", "connection_pool_utilization", 0.7, 300, AlertSeverity.WARNING,
           "A database has few connections left.",
           "Terminate `idle in transaction` sessions: `SELECT pid, application_name, state FROM pg_stat_activity`.",
           repeat_seconds=DAY),
-    Alert("SlowQueries", "slow_query_count", 10.0, 180, Severity.WARNING,
+    AlertRule("SlowQueries", "slow_query_count", 10.0, 180, AlertSeverity.WARNING,
           "More than ten queries a minute take over a second.",
           "Check for blocked queries, as for QueriesSlow.", repeat_seconds=DAY),
-    Alert("CacheMemoryFills", "cache_memory_utilization", 0.85, 600, Severity.WARNING,
+    AlertRule("CacheMemoryFills", "cache_memory_utilization", 0.85, 600, AlertSeverity.WARNING,
           "Redis has little memory left.",
           "A full cache is normal: act only if the hit ratio also falls.", repeat_seconds=WEEK),
 )  # fmt: skip
@@ -173,7 +173,7 @@ def firing(states: AlertStates) -> list[Key]:
     return sorted(key for key, state in states.items() if state.is_firing)
 
 
-def _holds(alert: Alert, value: float, values: Mapping[Series, float]) -> bool:
+def _holds(alert: AlertRule, value: float, values: Mapping[Series, float]) -> bool:
     if alert.traffic is not None and values.get(Series(alert.traffic[0]), 0.0) < alert.traffic[1]:
         return False
     return value < alert.limit if alert.is_below else value > alert.limit

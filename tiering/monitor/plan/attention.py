@@ -8,19 +8,19 @@ from itertools import groupby
 
 from tiering.model.backup import BackupState
 from tiering.model.text import plural
-from tiering.monitor.plan.alerts import BY_NAME, Severity, firing, series_of
-from tiering.monitor.plan.coverage import Coverage, StoreCoverage
+from tiering.monitor.plan.alerts import BY_NAME, AlertSeverity, firing, series_of
+from tiering.monitor.plan.coverage import RecoveryCoverage, StoreCoverage
 from tiering.monitor.plan.data_map import DatasetMap
 from tiering.monitor.plan.metrics import shown_seconds
 from tiering.monitor.plan.notices import shorten_detail
-from tiering.monitor.plan.state import State
+from tiering.monitor.plan.state import MonitorState
 
-CRITICAL, WARNING = Severity.CRITICAL, Severity.WARNING
+CRITICAL, WARNING = AlertSeverity.CRITICAL, AlertSeverity.WARNING
 CHECK_SERVERS = BY_NAME["StoreSilent"].remedy
 
 
 @dataclass(frozen=True, slots=True)
-class Issue:
+class AttentionItem:
     """One thing that needs a person.
 
     Attributes:
@@ -28,7 +28,7 @@ class Issue:
         alert: the name of the alert that is about the same thing.
     """
 
-    severity: Severity
+    severity: AlertSeverity
     title: str
     detail: str
     remedy: str
@@ -36,7 +36,7 @@ class Issue:
     alert: str = ""
 
 
-def merge_issues(findings: Sequence[Issue], alerts: Sequence[Issue]) -> list[Issue]:
+def merge_issues(findings: Sequence[AttentionItem], alerts: Sequence[AttentionItem]) -> list[AttentionItem]:
     """List each problem once, critical ones first. A finding replaces its firing alert, and takes its severity."""
     severities = {issue.alert: issue.severity for issue in alerts if issue.alert}
     issues = [replace(issue, severity=severities.get(issue.alert, issue.severity)) for issue in findings]
@@ -45,7 +45,7 @@ def merge_issues(findings: Sequence[Issue], alerts: Sequence[Issue]) -> list[Iss
     return sorted(issues, key=lambda issue: issue.severity is not CRITICAL)
 
 
-def in_metrics(state: State) -> Iterator[Issue]:
+def in_metrics(state: MonitorState) -> Iterator[AttentionItem]:
     """Report firing alerts, unreachable stores, and what keeps the monitor from doing its job."""
     for name, grouped in groupby(firing(state.alerts), key=lambda key: key[0]):
         alert, keys = BY_NAME[name], list(grouped)
@@ -54,40 +54,44 @@ def in_metrics(state: State) -> Iterator[Issue]:
         detail = f"{'; '.join(of for _, of in keys)} ({name} for {lasts}{silenced})"
         if cause := state.details.get(series_of(keys[0])):
             detail += f". {shorten_detail(cause)}"
-        yield Issue(alert.severity, alert.text.removesuffix("."), detail, alert.remedy, alert=name)
+        yield AttentionItem(alert.severity, alert.text.removesuffix("."), detail, alert.remedy, alert=name)
     silent = {store: seconds for store, seconds in state.silent.items() if ("StoreSilent", store) not in state.alerts}
     if silent:
         detail = ", ".join(f"{store} for {shown_seconds(seconds)}" for store, seconds in sorted(silent.items()))
-        yield Issue(CRITICAL, "No response", detail, CHECK_SERVERS)
+        yield AttentionItem(CRITICAL, "No response", detail, CHECK_SERVERS)
     if (late := state.alerts.get(("RunsLate", ""))) and not late.is_firing:
-        yield Issue(WARNING, "A flow run is late", f"by {shown_seconds(late.value)}", BY_NAME["RunsLate"].remedy)
-    yield from (Issue(WARNING, str(right), "", right.remedy) for right in state.missing_rights)
+        yield AttentionItem(
+            WARNING, "A flow run is late", f"by {shown_seconds(late.value)}", BY_NAME["RunsLate"].remedy
+        )
+    yield from (AttentionItem(WARNING, str(right), "", right.remedy) for right in state.missing_rights)
     if not state.has_channels:
-        yield Issue(WARNING, "Notifications are off", "", "Set `TIERING_NOTIFY_URLS`, then run `tiering alerts test`.")
+        yield AttentionItem(
+            WARNING, "Notifications are off", "", "Set `TIERING_NOTIFY_URLS`, then run `tiering alerts test`."
+        )
 
 
-def in_data(maps: Sequence[DatasetMap]) -> Iterator[Issue]:
+def in_data(maps: Sequence[DatasetMap]) -> Iterator[AttentionItem]:
     """Report quarantined units, and datasets that could not be read."""
     for problem in dict.fromkeys(one.problem for one in maps if one.problem):
         names = [one.dataset.name for one in maps if one.problem == problem]
         subject = plural(len(names), "dataset") if names[1:] else names[0]
-        yield Issue(CRITICAL, f"The hot tier of {subject} cannot be read", problem, CHECK_SERVERS)
+        yield AttentionItem(CRITICAL, f"The hot tier of {subject} cannot be read", problem, CHECK_SERVERS)
     for one in maps:
         if one.quarantined:
             title, name = plural(len(one.quarantined), "quarantined unit"), one.dataset.name
             remedy = "Correct the rows or the suite, then run `tiering release UNIT`."
-            yield Issue(WARNING, title, name, remedy, f"datasets/{name}?show=quarantined", "UnitQuarantined")
+            yield AttentionItem(WARNING, title, name, remedy, f"datasets/{name}?show=quarantined", "UnitQuarantined")
 
 
-def in_recovery(coverage: Coverage) -> Iterator[Issue]:
+def in_recovery(coverage: RecoveryCoverage) -> Iterator[AttentionItem]:
     """Report whatever would make a recovery fail or lose data, or leaves it untested."""
 
     def report(
-        severity: Severity, title: str, remedy: str, test: Callable[[StoreCoverage], object], alert: str = ""
-    ) -> Iterator[Issue]:
+        severity: AlertSeverity, title: str, remedy: str, test: Callable[[StoreCoverage], object], alert: str = ""
+    ) -> Iterator[AttentionItem]:
         if found := [store for store in coverage.stores if test(store)]:
             command = remedy.format("STORE" if found[1:] else found[0].strategy.store)
-            yield Issue(severity, title, ", ".join(store.name for store in found), command, alert=alert)
+            yield AttentionItem(severity, title, ", ".join(store.name for store in found), command, alert=alert)
 
     def is_behind(store: StoreCoverage) -> bool:
         # Only recovery tiers have a heartbeat. Without it, an idle database would look like a stopped archiver.
@@ -104,7 +108,7 @@ def in_recovery(coverage: Coverage) -> Iterator[Issue]:
         return bool(store.entries) and store.entries[-1].state is BackupState.FAILED
 
     if not coverage.stores:
-        yield Issue(WARNING, "Nothing is backed up", "", "Add a `backup_strategy` to the policy file.")
+        yield AttentionItem(WARNING, "Nothing is backed up", "", "Add a `backup_strategy` to the policy file.")
     back_up, inspect = "Run `tiering backup {}`.", "`tiering backups` has the details. "
     remedy = "The first backups start after `tiering install`. To take one now, run `tiering backup {}`."
     yield from report(WARNING, "No backup yet", remedy, lambda store: not store.entries, "BackupOverdue")
@@ -120,16 +124,16 @@ def in_recovery(coverage: Coverage) -> Iterator[Issue]:
     )
     for store in coverage.stores:
         if store.problem:
-            yield Issue(CRITICAL, f"The PITR window of {store.name} is unknown", store.problem, inspect)
+            yield AttentionItem(CRITICAL, f"The PITR window of {store.name} is unknown", store.problem, inspect)
     if coverage.shares_disk:
         remedy = "Set `TIERING_BACKUP_DIR` or `TIERING_BACKUP_S3_URL`; see `tiering backups copy --help`."
-        yield Issue(WARNING, "Backups share the data's disk", "a lost disk loses both", remedy)
+        yield AttentionItem(WARNING, "Backups share the data's disk", "a lost disk loses both", remedy)
     for drill in coverage.drills:
         if drill.report and not drill.report["passed"]:
             tier, causes = drill.objective.tier, ", ".join(drill.report["failed_by"])
             remedy = f"See docs/runbooks/drill.md, then run `tiering drill --tier {tier}`."
-            yield Issue(CRITICAL, f"The last drill of recovery tier {tier} failed", causes, remedy)
+            yield AttentionItem(CRITICAL, f"The last drill of recovery tier {tier} failed", causes, remedy)
     untested = [str(drill.objective.tier) for drill in coverage.drills if not drill.report]
     if untested and all(store.newest for store in coverage.stores):
         remedy = f"Run `tiering drill --tier {untested[0]}`."
-        yield Issue(WARNING, "No drill yet", f"recovery tier {', '.join(untested)}", remedy)
+        yield AttentionItem(WARNING, "No drill yet", f"recovery tier {', '.join(untested)}", remedy)

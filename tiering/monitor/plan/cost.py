@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from tiering.lifecycle.plan.estimates import GIB, SHRINKS
 from tiering.model import Dataset, Form, Prices, Span, Tier, Transition
-from tiering.monitor.plan.data_map import TIERS, UNIT, DatasetMap, Stage, Units, unix_time
+from tiering.monitor.plan.data_map import TIERS, UNIT, DatasetMap, LifecycleStage, Units, unix_time
 from tiering.policy.spans import add, subtract
 
 MONTHS, DAY = 12, 86_400
@@ -23,7 +23,7 @@ RATE_DAYS, STALLED_DAYS = 90, 14
 
 
 @dataclass(frozen=True, slots=True)
-class Month:
+class MonthlyCost:
     """The cost per month of what is stored at one time."""
 
     at: datetime
@@ -41,7 +41,7 @@ class Month:
         return 1 - self.total / self.all_hot if self.all_hot else 0.0
 
 
-def forecast(maps: Iterable[DatasetMap], prices: Prices, now: datetime) -> list[Month]:
+def forecast(maps: Iterable[DatasetMap], prices: Prices, now: datetime) -> list[MonthlyCost]:
     """Return the cost at `now`, followed by that of each of the next months."""
     times = [add(now, Span(months=number)) for number in range(MONTHS + 1)]
     costs = np.zeros((len(times), len(TIERS) + 1))
@@ -49,7 +49,7 @@ def forecast(maps: Iterable[DatasetMap], prices: Prices, now: datetime) -> list[
         if len(one.units):
             costs += _costs(one, prices, times)
     return [
-        Month(at, dict(zip(TIERS, tiers, strict=True)), all_hot)
+        MonthlyCost(at, dict(zip(TIERS, tiers, strict=True)), all_hot)
         for at, (*tiers, all_hot) in zip(times, costs.tolist(), strict=True)
     ]
 
@@ -58,7 +58,7 @@ def _costs(one: DatasetMap, prices: Prices, times: list[datetime]) -> list[list[
     """For each time, return a dataset's cost in each tier, and if it were all hot."""
     dataset, now, is_files = one.dataset, times[0], one.dataset.form is Form.FILES
     arrivals, row_bytes = _arrivals(one, now, times[-1]), _row_bytes(one)
-    units, hottest = np.concatenate((one.units, arrivals)), Stage.STANDARD if is_files else Stage.HOT
+    units, hottest = np.concatenate((one.units, arrivals)), LifecycleStage.STANDARD if is_files else LifecycleStage.HOT
     rows, sizes, stages = units["rows"], units["bytes"].astype(float), units["stage"]
     by_end = np.argsort(units["end"], kind="stable")
     sorted_ends = units["end"][by_end]
@@ -66,60 +66,70 @@ def _costs(one: DatasetMap, prices: Prices, times: list[datetime]) -> list[list[
     stages[is_new], sizes[is_new] = hottest, rows[is_new] * row_bytes[hottest]
     may_move = ~np.r_[one.is_quarantined, np.full(len(arrivals), False)]
     for begin, end in one.kept:
-        may_move &= (stages != Stage.HOT) | (units["end"] <= unix_time(begin)) | (units["begin"] >= unix_time(end))
+        may_move &= (
+            (stages != LifecycleStage.HOT) | (units["end"] <= unix_time(begin)) | (units["begin"] >= unix_time(end))
+        )
     may_expire = may_move & ~np.r_[one.is_held, np.full(len(arrivals), None in one.holds)]
-    hot_sizes = np.where(is_files | (stages == Stage.HOT), sizes, np.maximum(sizes, rows * row_bytes[Stage.HOT]))
-    per_byte = np.array([_price(prices, stage) for stage in Stage]) / GIB
-    in_tier = np.array([[stage.tier(dataset) is tier for stage in Stage] for tier in TIERS])
+    hot_sizes = np.where(
+        is_files | (stages == LifecycleStage.HOT), sizes, np.maximum(sizes, rows * row_bytes[LifecycleStage.HOT])
+    )
+    per_byte = np.array([_price(prices, stage) for stage in LifecycleStage]) / GIB
+    in_tier = np.array([[stage.tier(dataset) is tier for stage in LifecycleStage] for tier in TIERS])
     assert one.span
-    keeps_size, ages = stages >= Stage.STANDARD, _ages(dataset)
-    costs, reached, due_before = [], stages.copy(), dict.fromkeys(Stage, 0)
+    keeps_size, ages = stages >= LifecycleStage.STANDARD, _ages(dataset)
+    costs, reached, due_before = [], stages.copy(), dict.fromkeys(LifecycleStage, 0)
     for at in times:
         # As in the planner, a dataset that gets no new rows does not age.
         reference = at if len(arrivals) else min(now, one.newest or one.span[1])
         for stage, age in ages if at > now else ():
             due = by_end[due_before[stage] : sorted_ends.searchsorted(unix_time(subtract(reference, age)), "right")]
             due_before[stage] += len(due)
-            due = due[(reached[due] < stage.value) & (may_expire if stage is Stage.EXPIRED else may_move)[due]]
+            due = due[(reached[due] < stage.value) & (may_expire if stage is LifecycleStage.EXPIRED else may_move)[due]]
             reached[due], sizes[due] = stage.value, np.where(keeps_size[due], sizes[due], rows[due] * row_bytes[stage])
         count = len(one.units) + arrivals["begin"].searchsorted(unix_time(at))
-        stored = np.bincount(reached[:count], sizes[:count], len(Stage))
-        all_hot = hot_sizes[:count].sum(where=reached[:count] != Stage.EXPIRED.value)
+        stored = np.bincount(reached[:count], sizes[:count], len(LifecycleStage))
+        all_hot = hot_sizes[:count].sum(where=reached[:count] != LifecycleStage.EXPIRED.value)
         costs.append([*(in_tier @ (stored * per_byte)), all_hot * per_byte[hottest]])
     return costs
 
 
-def _price(prices: Prices, stage: Stage) -> float:
-    place = {Stage.HOT: "hot", Stage.WARM: "warm", Stage.COMPRESSED: "warm"}.get(stage, stage.name)
+def _price(prices: Prices, stage: LifecycleStage) -> float:
+    place = {LifecycleStage.HOT: "hot", LifecycleStage.WARM: "warm", LifecycleStage.COMPRESSED: "warm"}.get(
+        stage, stage.name
+    )
     return dict(prices.gib_month).get(place, 0.0)
 
 
-def _ages(dataset: Dataset) -> list[tuple[Stage, Span]]:
+def _ages(dataset: Dataset) -> list[tuple[LifecycleStage, Span]]:
     policy = dataset.policy
-    ages = {Stage.WARM: policy.hot_to_warm, Stage.COMPRESSED: policy.compression, Stage.STANDARD: policy.warm_to_cold}
-    ages |= {Stage[name]: age for name, age in dataset.storage} | {Stage.EXPIRED: policy.retention}
+    ages = {
+        LifecycleStage.WARM: policy.hot_to_warm,
+        LifecycleStage.COMPRESSED: policy.compression,
+        LifecycleStage.STANDARD: policy.warm_to_cold,
+    }
+    ages |= {LifecycleStage[name]: age for name, age in dataset.storage} | {LifecycleStage.EXPIRED: policy.retention}
     return [(stage, age) for stage, age in ages.items() if age is not None]
 
 
 def _row_bytes(one: DatasetMap) -> NDArray[np.float64]:
     """Measure the size of a row in each stage. A stage without units gets the ratio that `tiering plan` assumes."""
 
-    def measured(first: Stage, last: Stage, rows: int = 0, size_bytes: int = 0) -> float:
+    def measured(first: LifecycleStage, last: LifecycleStage, rows: int = 0, size_bytes: int = 0) -> float:
         total = one.total((one.units["stage"] >= first) & (one.units["stage"] <= last) & (one.units["bytes"] > 0))
         return (total.size_bytes + size_bytes) / (total.rows + rows) if total.rows + rows else 0.0
 
-    hot = measured(Stage.HOT, Stage.WARM, one.when_hot.rows, one.when_hot.size_bytes)
-    compressed = measured(Stage.COMPRESSED, Stage.COMPRESSED) or hot * SHRINKS[Transition.COMPRESS]
-    cold = measured(Stage.STANDARD, Stage.DEEP_ARCHIVE) or hot * SHRINKS[Transition.WARM_TO_COLD]
-    known = {Stage.HOT: hot, Stage.WARM: hot, Stage.COMPRESSED: compressed}
-    return np.array([known.get(stage, cold) for stage in Stage])
+    hot = measured(LifecycleStage.HOT, LifecycleStage.WARM, one.when_hot.rows, one.when_hot.size_bytes)
+    compressed = measured(LifecycleStage.COMPRESSED, LifecycleStage.COMPRESSED) or hot * SHRINKS[Transition.COMPRESS]
+    cold = measured(LifecycleStage.STANDARD, LifecycleStage.DEEP_ARCHIVE) or hot * SHRINKS[Transition.WARM_TO_COLD]
+    known = {LifecycleStage.HOT: hot, LifecycleStage.WARM: hot, LifecycleStage.COMPRESSED: compressed}
+    return np.array([known.get(stage, cold) for stage in LifecycleStage])
 
 
 def _arrivals(one: DatasetMap, now: datetime, until: datetime) -> Units:
     """Predict each day's new rows. `begin` is the day, and `end` the end of the unit that they will belong to."""
     units, start = one.units, unix_time(now)
     is_recent = (units["end"] > start - RATE_DAYS * DAY) & (units["begin"] < start)
-    recent = units[is_recent & (units["stage"] != Stage.EXPIRED)]
+    recent = units[is_recent & (units["stage"] != LifecycleStage.EXPIRED)]
     if not len(recent) or (last := recent["end"][-1]) < start - STALLED_DAYS * DAY:
         return np.zeros(0, UNIT)
     per_day = recent["rows"].sum() / max(1.0, (min(start, last) - recent["begin"][0]) / DAY)

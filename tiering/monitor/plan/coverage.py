@@ -10,7 +10,7 @@ from typing import Any
 
 from tiering.model.backup import BackupState, CatalogueEntry, StoreStrategy
 from tiering.model.recovery import Objective, Window
-from tiering.monitor.plan.data_map import Piece
+from tiering.monitor.plan.data_map import StripPiece
 
 TICKS = 100
 """Backups that are closer together than this part of a timeline share one mark."""
@@ -65,7 +65,7 @@ class StoreCoverage:
         age_max = backup_age_max(self.strategy)
         return bool(age_max and self.newest and now - self.newest > age_max)
 
-    def strip(self, begin: datetime, now: datetime) -> list[Piece]:
+    def strip(self, begin: datetime, now: datetime) -> list[StripPiece]:
         """Lay out the PITR window, its gaps and the backups between `begin` and `now`."""
         ranges = []
         if self.window and self.strategy.log_window and self.newest:
@@ -79,14 +79,14 @@ class StoreCoverage:
             marks[kind, round(TICKS * ((at - begin) / (now - begin)))] = kind, at, at
         clipped = ((kind, max(low, begin), min(high, now)) for kind, low, high in (*ranges, *marks.values()))
         return [
-            Piece(kind, low, high, (low - begin) / (now - begin), (high - low) / (now - begin))
+            StripPiece(kind, low, high, (low - begin) / (now - begin), (high - low) / (now - begin))
             for kind, low, high in clipped
             if low <= high
         ]
 
 
 @dataclass(frozen=True, slots=True)
-class Drill:
+class TierDrill:
     """A recovery tier and the evidence of its last drill, if it had one."""
 
     objective: Objective
@@ -110,12 +110,12 @@ class Drill:
 
 
 @dataclass(frozen=True, slots=True)
-class Coverage:
+class RecoveryCoverage:
     """What could be recovered at one time. `shares_disk` says that the backups are on the disk of the data."""
 
     at: datetime
     stores: Sequence[StoreCoverage] = ()
-    drills: Sequence[Drill] = ()
+    drills: Sequence[TierDrill] = ()
     shares_disk: bool = False
 
     @property

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from tiering.monitor.plan.alerts import ALERTS
-from tiering.monitor.plan.metrics import METRICS, Metric
+from tiering.monitor.plan.metrics import METRICS, MetricDefinition
 
 COLUMNS, HEIGHT = 3, 7
 UNITS = {"share": "percentunit", "seconds": "s", "bytes": "bytes", "per second": "ops", "count": "short"}
@@ -32,7 +32,7 @@ def write_dashboard() -> str:
     return json.dumps(document, indent=1) + "\n"
 
 
-def _panel_of(place: int, metric: Metric) -> dict[str, Any]:
+def _panel_of(place: int, metric: MetricDefinition) -> dict[str, Any]:
     limit = next((alert.limit for alert in ALERTS if alert.metric == metric.name), None)
     legend = f"{{{{{metric.of}}}}}" if metric.of else metric.name.replace("_", " ")
     unit = "Bps" if metric.name == "storage_throughput" else UNITS[metric.unit]

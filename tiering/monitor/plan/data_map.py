@@ -33,13 +33,13 @@ _KINDS = tuple(Tier)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-class Stage(IntEnum):
+class LifecycleStage(IntEnum):
     """What determines a unit's size and price, in lifecycle order."""
 
     HOT, WARM, COMPRESSED, STANDARD, STANDARD_IA, GLACIER_IR, DEEP_ARCHIVE, EXPIRED = range(8)
 
     @classmethod
-    def of(cls, dataset: Dataset, tier: Tier, storage_class: str, is_compressed: bool) -> Stage:
+    def of(cls, dataset: Dataset, tier: Tier, storage_class: str, is_compressed: bool) -> LifecycleStage:
         """Return the stage of a unit."""
         if tier is Tier.COLD or (dataset.form is Form.FILES and tier is not Tier.EXPIRED):
             return cls[storage_class]
@@ -47,13 +47,13 @@ class Stage(IntEnum):
 
     def tier(self, dataset: Dataset) -> Tier:
         """Return the tier that this stage belongs to."""
-        if Stage.STANDARD <= self < Stage.EXPIRED:
+        if LifecycleStage.STANDARD <= self < LifecycleStage.EXPIRED:
             return tier_of(StorageClass(self.name)) if dataset.form is Form.FILES else Tier.COLD
-        return Tier.WARM if self is Stage.COMPRESSED else Tier[self.name]
+        return Tier.WARM if self is LifecycleStage.COMPRESSED else Tier[self.name]
 
 
 @dataclass(frozen=True, slots=True)
-class Total:
+class UnitTotal:
     """The sum of some units."""
 
     units: int = 0
@@ -62,7 +62,7 @@ class Total:
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class StripPiece:
     """A time range on a strip. `left` and `width` are shares of the strip's length; later pieces cover earlier ones."""
 
     kind: str
@@ -91,18 +91,18 @@ class DatasetMap:
     newest: datetime | None = None
     holds: Mapping[datetime | None, str] = field(default_factory=dict)
     quarantined: tuple[datetime, ...] = ()
-    when_hot: Total = Total()
+    when_hot: UnitTotal = UnitTotal()
     kept: Sequence[tuple[datetime, datetime]] = ()
     problem: str = ""
 
     @cached_property
-    def totals(self) -> dict[Tier, Total]:
+    def totals(self) -> dict[Tier, UnitTotal]:
         """The units, rows and bytes of each tier."""
         return {tier: self.total(self._tiers == _KINDS.index(tier)) for tier in TIERS}
 
     @cached_property
     def _tiers(self) -> NDArray[np.int64]:
-        return np.take([_KINDS.index(stage.tier(self.dataset)) for stage in Stage], self.units["stage"])
+        return np.take([_KINDS.index(stage.tier(self.dataset)) for stage in LifecycleStage], self.units["stage"])
 
     @cached_property
     def is_held(self) -> Mask:
@@ -126,11 +126,13 @@ class DatasetMap:
         """The start of the first unit and the end of the last; None if there is no unit."""
         return (_instant(self.units["begin"][0]), _instant(self.units["end"][-1])) if len(self.units) else None
 
-    def total(self, chosen: Mask) -> Total:
+    def total(self, chosen: Mask) -> UnitTotal:
         """Sum some of the units."""
-        return Total(int(chosen.sum()), int(self.units["rows"][chosen].sum()), int(self.units["bytes"][chosen].sum()))
+        return UnitTotal(
+            int(chosen.sum()), int(self.units["rows"][chosen].sum()), int(self.units["bytes"][chosen].sum())
+        )
 
-    def strip(self, width_min: float) -> list[Piece]:
+    def strip(self, width_min: float) -> list[StripPiece]:
         """Lay out the tiers, and over them the gaps, holds and quarantined units.
 
         The first unit of each run of a tier is widened by `width_min`: a hot week would vanish beside ten cold years.
@@ -142,9 +144,9 @@ class DatasetMap:
         extra = min(width_min, 0.5 / len(firsts))
         scale = (1 - extra * len(firsts)) / (edges[-1] - edges[0])
 
-        def piece(kind: str, begin: int, end: int) -> Piece:
+        def piece(kind: str, begin: int, end: int) -> StripPiece:
             left, right = (float(scale * (at - edges[0]) + extra * np.searchsorted(edges, at)) for at in (begin, end))
-            return Piece(kind, _instant(begin), _instant(end), left, right - left)
+            return StripPiece(kind, _instant(begin), _instant(end), left, right - left)
 
         lengths = self.gaps[:, 1] - self.gaps[:, 0]
         usual = np.sort(lengths)[-GAPS_MAX - 1] if len(lengths) > GAPS_MAX else 0
@@ -181,7 +183,7 @@ def to_units(dataset: Dataset, residences: Iterable[Residence]) -> Units:
     rows = [
         (unix_time(home.unit.begin), unix_time(home.unit.end), home.row_count, home.size_bytes, stage)
         for home in residences
-        for stage in [Stage.of(dataset, home.tier, home.storage_class, home.is_compressed)]
+        for stage in [LifecycleStage.of(dataset, home.tier, home.storage_class, home.is_compressed)]
     ]
     return np.array(rows, UNIT)
 

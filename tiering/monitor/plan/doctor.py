@@ -18,7 +18,7 @@ MONGO_MIN = 6
 REDIS_MIN = (7, 0)
 
 
-class Verdict(StrEnum):
+class DoctorVerdict(StrEnum):
     """The severity of a finding. A problem must be fixed first; a limit only restricts a feature."""
 
     OK = "ok"
@@ -27,7 +27,7 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Remark:
+class DoctorRemark:
     """One finding about one server.
 
     Attributes:
@@ -38,29 +38,39 @@ class Remark:
 
     server: str
     topic: str
-    verdict: Verdict
+    verdict: DoctorVerdict
     text: str
     remedy: str = ""
 
 
-def summarize(server: str, topic: str, verdict: Verdict, faults: Iterable[tuple[str, str]], ok: str) -> list[Remark]:
+def summarize(
+    server: str, topic: str, verdict: DoctorVerdict, faults: Iterable[tuple[str, str]], ok: str
+) -> list[DoctorRemark]:
     """Return a finding for each fault (a text and a remedy), or a single OK finding if there is none."""
-    return [Remark(server, topic, verdict, *fault) for fault in faults] or [Remark(server, topic, Verdict.OK, ok)]
+    return [DoctorRemark(server, topic, verdict, *fault) for fault in faults] or [
+        DoctorRemark(server, topic, DoctorVerdict.OK, ok)
+    ]
 
 
-def check_postgres(server: str, facts: PostgresFacts) -> Iterator[Remark]:
+def check_postgres(server: str, facts: PostgresFacts) -> Iterator[DoctorRemark]:
     """Check a PostgreSQL server's version, and whether it supports moves and backups."""
     major = facts.version // 10_000
     name = f"PostgreSQL {major}" + (f" with TimescaleDB {facts.timescaledb}" if facts.timescaledb else "")
     if major < POSTGRES_MIN:
-        yield Remark(server, "version", Verdict.PROBLEM, name, f"Upgrade to version {POSTGRES_MIN} or later.")
+        yield DoctorRemark(
+            server, "version", DoctorVerdict.PROBLEM, name, f"Upgrade to version {POSTGRES_MIN} or later."
+        )
         return
-    yield Remark(server, "version", Verdict.OK, name)
-    yield from summarize(server, "moves", Verdict.PROBLEM, _move_problems(facts), "units can move")
+    yield DoctorRemark(server, "version", DoctorVerdict.OK, name)
+    yield from summarize(server, "moves", DoctorVerdict.PROBLEM, _move_problems(facts), "units can move")
     if facts.encoding != "UTF8":
         text = f"the database's encoding is {facts.encoding}, so it rejects characters outside that encoding"
-        yield Remark(server, "text", Verdict.LIMIT, text, "Dump it and restore into a database with ENCODING 'UTF8'.")
-    yield from summarize(server, "backups", Verdict.LIMIT, _backup_limits(facts, major), "full, incremental and PITR")
+        yield DoctorRemark(
+            server, "text", DoctorVerdict.LIMIT, text, "Dump it and restore into a database with ENCODING 'UTF8'."
+        )
+    yield from summarize(
+        server, "backups", DoctorVerdict.LIMIT, _backup_limits(facts, major), "full, incremental and PITR"
+    )
 
 
 def _move_problems(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
@@ -121,15 +131,15 @@ def _backup_rights(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
         yield "no replication slot is free for WAL archiving", "Raise max_replication_slots, and restart the server."
 
 
-def check_mongo(server: str, facts: MongoFacts) -> Iterator[Remark]:
+def check_mongo(server: str, facts: MongoFacts) -> Iterator[DoctorRemark]:
     """Check a MongoDB server's version, and whether it supports moves and backups."""
     name, major = f"MongoDB {facts.version}", int(facts.version.split(".")[0])
     if major < MONGO_MIN:
-        yield Remark(server, "version", Verdict.LIMIT, name, f"The oldest tested version is {MONGO_MIN}.")
+        yield DoctorRemark(server, "version", DoctorVerdict.LIMIT, name, f"The oldest tested version is {MONGO_MIN}.")
     else:
-        yield Remark(server, "version", Verdict.OK, name)
-    yield Remark(server, "moves", Verdict.OK, "documents can move")
-    yield from summarize(server, "backups", Verdict.LIMIT, _mongo_backup_limits(facts), "full and PITR")
+        yield DoctorRemark(server, "version", DoctorVerdict.OK, name)
+    yield DoctorRemark(server, "moves", DoctorVerdict.OK, "documents can move")
+    yield from summarize(server, "backups", DoctorVerdict.LIMIT, _mongo_backup_limits(facts), "full and PITR")
 
 
 def _mongo_backup_limits(facts: MongoFacts) -> Iterator[tuple[str, str]]:
@@ -149,56 +159,60 @@ def _mongo_backup_limits(facts: MongoFacts) -> Iterator[tuple[str, str]]:
         yield text, "Store the series in ordinary collections, or back up the server with its vendor's tool."
 
 
-def check_redis(server: str, facts: RedisFacts) -> Iterator[Remark]:
+def check_redis(server: str, facts: RedisFacts) -> Iterator[DoctorRemark]:
     """Check a Redis or compatible server's version, and whether it supports sessions and backups."""
     version = tuple(int(part) for part in facts.version.split()[-1].split(".")[:2])
     if version < REDIS_MIN:
         remedy = f"Upgrade to version {'.'.join(map(str, REDIS_MIN))} or later."
-        yield Remark(server, "version", Verdict.PROBLEM, facts.version, remedy)
+        yield DoctorRemark(server, "version", DoctorVerdict.PROBLEM, facts.version, remedy)
         return
-    yield Remark(server, "version", Verdict.OK, facts.version + (", a cluster" if facts.is_cluster else ""))
+    yield DoctorRemark(server, "version", DoctorVerdict.OK, facts.version + (", a cluster" if facts.is_cluster else ""))
     if facts.eviction.startswith("allkeys") and facts.bytes_max:
         remedy = "Set maxmemory-policy to volatile-lru, which evicts only keys that have a TTL."
         text = f"when it is full, it evicts sessions as well as cached values ({facts.eviction})"
-        yield Remark(server, "sessions", Verdict.LIMIT, text, remedy)
+        yield DoctorRemark(server, "sessions", DoctorVerdict.LIMIT, text, remedy)
     else:
-        yield Remark(server, "sessions", Verdict.OK, "kept until they expire")
+        yield DoctorRemark(server, "sessions", DoctorVerdict.OK, "kept until they expire")
     if "psync" in facts.missing:
         remedy = "Use the provider's snapshots, and remove `redis` from the policy file's backup strategy."
-        yield Remark(server, "backups", Verdict.LIMIT, "this service does not allow replication (PSYNC)", remedy)
+        yield DoctorRemark(
+            server, "backups", DoctorVerdict.LIMIT, "this service does not allow replication (PSYNC)", remedy
+        )
     elif not facts.may_replicate:
         remedy = "On every node, add `+replconf +psync +config|get` to the user with ACL SETUSER."
-        yield Remark(server, "backups", Verdict.LIMIT, "our user is not allowed to replicate", remedy)
+        yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, "our user is not allowed to replicate", remedy)
     elif facts.ending_fields:
         hashes = plural(facts.ending_fields, "hash", "hashes")
         text = f"it has {hashes} with per-field expiry, which Valkey replicates only to Valkey"
         remedy = "Expire these hashes as a whole (EXPIRE), or use the server's own snapshots."
-        yield Remark(server, "backups", Verdict.LIMIT, text, remedy)
+        yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, text, remedy)
     else:
-        yield Remark(server, "backups", Verdict.OK, "snapshots")
+        yield DoctorRemark(server, "backups", DoctorVerdict.OK, "snapshots")
 
 
-def check_bucket(bucket: str, use: str, facts: BucketFacts, locked: Sequence[str] = ()) -> Iterator[Remark]:
+def check_bucket(bucket: str, use: str, facts: BucketFacts, locked: Sequence[str] = ()) -> Iterator[DoctorRemark]:
     """Check a bucket for its use: `lake`, `backup` or `files`. `locked` are the datasets with `lock: true`."""
     server = f"s3/{bucket}"
     if not facts.exists:
         remedy = f"Run `tiering {'backups init' if use == 'backup' else 'install'}`, or create the bucket yourself."
-        yield Remark(server, use, Verdict.PROBLEM, "there is no such bucket", remedy)
+        yield DoctorRemark(server, use, DoctorVerdict.PROBLEM, "there is no such bucket", remedy)
     elif use == "lake" and locked and not facts.is_lockable:
         text = f"it has no Object Lock, so {', '.join(locked)} cannot move to the cold tier"
         remedy = "Run `tiering install --enable-object-lock`, which cannot be undone; or remove `lock` from the policy."
-        yield Remark(server, use, Verdict.PROBLEM, text, remedy)
+        yield DoctorRemark(server, use, DoctorVerdict.PROBLEM, text, remedy)
     elif use == "lake":
         text = (
             "has Object Lock" if facts.is_lockable else "no Object Lock: only access rights protect the audit anchors"
         )
-        yield Remark(server, use, Verdict.OK, text)
+        yield DoctorRemark(server, use, DoctorVerdict.OK, text)
     elif use == "backup" and facts.lock:
         text = f"Object Lock retains every object for {facts.lock}, including lease renewals and merged WAL ranges"
         remedy = "No action is needed: they use space until they can be deleted."
-        yield Remark(server, use, Verdict.LIMIT, text, remedy)
+        yield DoctorRemark(server, use, DoctorVerdict.LIMIT, text, remedy)
     elif use == "files" and not facts.is_versioned:
         remedy = "Enable versioning, for example with `tiering install`."
-        yield Remark(server, use, Verdict.PROBLEM, "it is not versioned, so an overwritten file is lost", remedy)
+        yield DoctorRemark(
+            server, use, DoctorVerdict.PROBLEM, "it is not versioned, so an overwritten file is lost", remedy
+        )
     else:
-        yield Remark(server, use, Verdict.OK, "versioned" if facts.is_versioned else "exists")
+        yield DoctorRemark(server, use, DoctorVerdict.OK, "versioned" if facts.is_versioned else "exists")

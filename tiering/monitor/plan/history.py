@@ -21,7 +21,7 @@ BREAK_SECONDS = 60.0
 """A chart does not join values that are further apart."""
 
 
-class History:
+class PollHistory:
     """The values of the latest polls. A missing value is stored as NaN."""
 
     def __init__(self, polls_max: int = POLLS_MAX) -> None:

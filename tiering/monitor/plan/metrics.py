@@ -10,7 +10,7 @@ from tiering.model.watched import Series
 
 
 @dataclass(frozen=True, slots=True)
-class Metric:
+class MetricDefinition:
     """The definition of a metric.
 
     Attributes:
@@ -27,50 +27,84 @@ class Metric:
 
 
 METRICS = (
-    Metric("cache_hit_ratio", "share", "", "Share of reads by key that the cache served, over five minutes."),
-    Metric("cache_reads_per_second", "per second", "", "Reads by key of all applications, over the last minute."),
-    Metric("response_time_p95", "seconds", "path", "95th percentile of the latency of application calls."),
-    Metric("throughput_requests_per_second", "per second", "", "Calls of all applications, over the last minute."),
-    Metric("error_rate", "share", "", "Share of calls that failed because of an unavailable store or a timeout."),
-    Metric("query_execution_time_p95", "seconds", "database", "95th percentile of application query latency."),
-    Metric("slow_query_count", "count", "", "Application queries that took a second or more, in the last minute."),
-    Metric("connection_pool_utilization", "share", "database", "Share of the server's connections that are in use."),
-    Metric("replication_lag", "seconds", "replica", "Lag of a replica, or the time since it disconnected."),
-    Metric("region_lag", "seconds", "copy", "Replication lag of a store in another region."),
-    Metric("cache_memory_utilization", "share", "", "Memory usage of the fullest Redis master."),
-    Metric("eviction_rate", "per second", "", "Keys that Redis evicted for lack of memory."),
-    Metric("key_expiration_rate", "per second", "", "Redis keys whose TTL expired."),
-    Metric("data_freshness", "seconds", "dataset", "Age of the newest row; for price bars, in trading time."),
-    Metric("available_storage_space", "bytes", "disk", "Free disk space."),
-    Metric("storage_utilization", "share", "disk", "Share of disk space in use."),
-    Metric("storage_latency_p95", "seconds", "store", "95th percentile of the latency of small writes or requests."),
-    Metric("storage_throughput", "per second", "disk", "Bytes read and written."),
-    Metric("disk_io_utilization", "share", "disk", "Share of time in which the disk was busy."),
-    Metric("quarantined_units", "count", "", "Units that need manual action; see `tiering explain`."),
-    Metric("divergences", "count", "", "Signs that a store was restored or failed over; see `tiering reconcile`."),
-    Metric("backup_age", "seconds", "store", "Time since the start of the newest backup that did not fail."),
-    Metric("proven_backup_age", "seconds", "store", "Time since the start of the newest test-restored backup."),
-    Metric("drill_age", "seconds", "", "Time since the newest recovery drill that passed."),
-    Metric("unusually_expired_units", "count", "dataset", "Units that are kept after an unusual expiry."),
-    Metric("follow_lag", "seconds", "", "Time since the start of the last complete round of following the platform."),
-    Metric("platform_bar_age", "seconds", "", "Trading time in Shanghai since the day of the newest daily bar."),
-    Metric("late_runs", "count", "", "Flow runs that should have started; check that a worker is running."),
-    Metric("run_delay", "seconds", "", "How long the oldest late flow run has been waiting."),
-    Metric("run_failed", "count", "deployment", "1 if a flow run has failed, and no later one has completed."),
-    Metric("run_crashed", "count", "deployment", "1 if a flow run has crashed, and no later one has completed."),
-    Metric("dataset_quarantines", "count", "dataset", "Quarantined units of a dataset that has any."),
-    Metric("damaged_objects", "count", "dataset", "Lake objects that were missing or damaged at their last check."),
-    Metric("repaired_objects", "count", "dataset", "Lake objects restored from another copy in the last day."),
-    Metric("backup_overdue", "count", "store", "1 if there is no backup, or two scheduled ones are missing."),
-    Metric("archive_gaps", "count", "store", "Gaps in the WAL or oplog archive, and whether it lags."),
-    Metric("gateway_connections", "count", "", "Client connections of the gateway."),
-    Metric("gateway_direct_clients", "count", "", "Hosts that bypass the gateway, and do not see trimmed documents."),
-    Metric("gateway_command_rate", "per second", "", "Commands that the gateway received."),
-    Metric("gateway_recall_rate", "per second", "", "Documents that the gateway recalled."),
-    Metric("gateway_failed_recalls", "count", "", "Commands that the gateway refused in the last five minutes."),
-    Metric("gateway_trimmed_documents", "count", "collection", "Documents that are trimmed from MongoDB."),
-    Metric("gateway_unreachable_documents", "count", "", "Trimmed documents while no gateway is running."),
-    Metric("silence", "seconds", "store", "For how long a server has not responded."),
+    MetricDefinition("cache_hit_ratio", "share", "", "Share of reads by key that the cache served, over five minutes."),
+    MetricDefinition(
+        "cache_reads_per_second", "per second", "", "Reads by key of all applications, over the last minute."
+    ),
+    MetricDefinition("response_time_p95", "seconds", "path", "95th percentile of the latency of application calls."),
+    MetricDefinition(
+        "throughput_requests_per_second", "per second", "", "Calls of all applications, over the last minute."
+    ),
+    MetricDefinition(
+        "error_rate", "share", "", "Share of calls that failed because of an unavailable store or a timeout."
+    ),
+    MetricDefinition(
+        "query_execution_time_p95", "seconds", "database", "95th percentile of application query latency."
+    ),
+    MetricDefinition(
+        "slow_query_count", "count", "", "Application queries that took a second or more, in the last minute."
+    ),
+    MetricDefinition(
+        "connection_pool_utilization", "share", "database", "Share of the server's connections that are in use."
+    ),
+    MetricDefinition("replication_lag", "seconds", "replica", "Lag of a replica, or the time since it disconnected."),
+    MetricDefinition("region_lag", "seconds", "copy", "Replication lag of a store in another region."),
+    MetricDefinition("cache_memory_utilization", "share", "", "Memory usage of the fullest Redis master."),
+    MetricDefinition("eviction_rate", "per second", "", "Keys that Redis evicted for lack of memory."),
+    MetricDefinition("key_expiration_rate", "per second", "", "Redis keys whose TTL expired."),
+    MetricDefinition("data_freshness", "seconds", "dataset", "Age of the newest row; for price bars, in trading time."),
+    MetricDefinition("available_storage_space", "bytes", "disk", "Free disk space."),
+    MetricDefinition("storage_utilization", "share", "disk", "Share of disk space in use."),
+    MetricDefinition(
+        "storage_latency_p95", "seconds", "store", "95th percentile of the latency of small writes or requests."
+    ),
+    MetricDefinition("storage_throughput", "per second", "disk", "Bytes read and written."),
+    MetricDefinition("disk_io_utilization", "share", "disk", "Share of time in which the disk was busy."),
+    MetricDefinition("quarantined_units", "count", "", "Units that need manual action; see `tiering explain`."),
+    MetricDefinition(
+        "divergences", "count", "", "Signs that a store was restored or failed over; see `tiering reconcile`."
+    ),
+    MetricDefinition("backup_age", "seconds", "store", "Time since the start of the newest backup that did not fail."),
+    MetricDefinition(
+        "proven_backup_age", "seconds", "store", "Time since the start of the newest test-restored backup."
+    ),
+    MetricDefinition("drill_age", "seconds", "", "Time since the newest recovery drill that passed."),
+    MetricDefinition("unusually_expired_units", "count", "dataset", "Units that are kept after an unusual expiry."),
+    MetricDefinition(
+        "follow_lag", "seconds", "", "Time since the start of the last complete round of following the platform."
+    ),
+    MetricDefinition(
+        "platform_bar_age", "seconds", "", "Trading time in Shanghai since the day of the newest daily bar."
+    ),
+    MetricDefinition("late_runs", "count", "", "Flow runs that should have started; check that a worker is running."),
+    MetricDefinition("run_delay", "seconds", "", "How long the oldest late flow run has been waiting."),
+    MetricDefinition(
+        "run_failed", "count", "deployment", "1 if a flow run has failed, and no later one has completed."
+    ),
+    MetricDefinition(
+        "run_crashed", "count", "deployment", "1 if a flow run has crashed, and no later one has completed."
+    ),
+    MetricDefinition("dataset_quarantines", "count", "dataset", "Quarantined units of a dataset that has any."),
+    MetricDefinition(
+        "damaged_objects", "count", "dataset", "Lake objects that were missing or damaged at their last check."
+    ),
+    MetricDefinition(
+        "repaired_objects", "count", "dataset", "Lake objects restored from another copy in the last day."
+    ),
+    MetricDefinition("backup_overdue", "count", "store", "1 if there is no backup, or two scheduled ones are missing."),
+    MetricDefinition("archive_gaps", "count", "store", "Gaps in the WAL or oplog archive, and whether it lags."),
+    MetricDefinition("gateway_connections", "count", "", "Client connections of the gateway."),
+    MetricDefinition(
+        "gateway_direct_clients", "count", "", "Hosts that bypass the gateway, and do not see trimmed documents."
+    ),
+    MetricDefinition("gateway_command_rate", "per second", "", "Commands that the gateway received."),
+    MetricDefinition("gateway_recall_rate", "per second", "", "Documents that the gateway recalled."),
+    MetricDefinition(
+        "gateway_failed_recalls", "count", "", "Commands that the gateway refused in the last five minutes."
+    ),
+    MetricDefinition("gateway_trimmed_documents", "count", "collection", "Documents that are trimmed from MongoDB."),
+    MetricDefinition("gateway_unreachable_documents", "count", "", "Trimmed documents while no gateway is running."),
+    MetricDefinition("silence", "seconds", "store", "For how long a server has not responded."),
 )
 BY_NAME = {metric.name: metric for metric in METRICS}
 
@@ -100,7 +134,7 @@ def rates(before: Mapping[Series, float], now: Mapping[Series, float], seconds: 
     return {series: min(1.0, rate) if BY_NAME[series.name].unit == "share" else rate for series, rate in found.items()}
 
 
-def shown(metric: Metric, value: float) -> str:
+def shown(metric: MetricDefinition, value: float) -> str:
     """Format a value with its unit."""
     if metric.unit == "share":
         return f"{100 * value:.1f} %"

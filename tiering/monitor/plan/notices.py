@@ -31,7 +31,7 @@ class Notification:
 
 
 @dataclass(frozen=True, slots=True)
-class Sent:
+class SentNotifications:
     """The notifications sent so far.
 
     Attributes:
@@ -44,8 +44,8 @@ class Sent:
 
 
 def choose_notification(
-    states: AlertStates, sent: Sent, silenced: Mapping[str, float], now: float, held: Collection[Key] = ()
-) -> tuple[Notification | None, Sent]:
+    states: AlertStates, sent: SentNotifications, silenced: Mapping[str, float], now: float, held: Collection[Key] = ()
+) -> tuple[Notification | None, SentNotifications]:
     """Return the notification that is due, if any, and the updated record of sent ones.
 
     `silenced` has the end of each alert's silence. Nothing is said about the alerts in `held`. An alert that is
@@ -57,12 +57,12 @@ def choose_notification(
     repeated = {key for key in firing & sent.at.keys() if now - sent.at[key] >= BY_NAME[key[0]].repeat_seconds}
     resolved = audible - states.keys()
     if not (new or repeated or resolved):
-        return None, Sent(sent.at)
+        return None, SentNotifications(sent.at)
     waits_since = now if sent.waits_since is None else sent.waits_since
     if now - waits_since < GATHER_SECONDS:
-        return None, Sent(sent.at, waits_since)
+        return None, SentNotifications(sent.at, waits_since)
     known = {key: at for key, at in sent.at.items() if key not in resolved} | dict.fromkeys(new | repeated, now)
-    return Notification(tuple(sorted(new | repeated)), tuple(sorted(resolved))), Sent(known)
+    return Notification(tuple(sorted(new | repeated)), tuple(sorted(resolved))), SentNotifications(known)
 
 
 def shorten_detail(detail: str) -> str:

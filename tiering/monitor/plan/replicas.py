@@ -13,7 +13,7 @@ Lags = Mapping[str, float | None]
 """The lag of each replica in seconds; None if the server does not know it."""
 
 
-class Replicas:
+class ReplicaTracker:
     """The replicas of one store, and when each was last known to be up to date."""
 
     def __init__(self, store: str) -> None:

@@ -10,7 +10,7 @@ from tiering.monitor.plan.alerts import AlertStates
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class MonitorState:
     """The result of the last poll.
 
     Attributes:

@@ -19,9 +19,9 @@ from pydantic import SecretStr
 from pymongo import ReadPreference
 from pymongo.errors import OperationFailure
 
-from tiering.access.plan.reports import FIELD, SHARE_SECONDS, STREAM, Report, parse_report, sum_up
+from tiering.access.plan.reports import FIELD, SHARE_SECONDS, STREAM, ClientReport, parse_report, sum_up
 from tiering.model.watched import MissingRight, Sample, Series
-from tiering.monitor.plan.replicas import Lags, Replicas
+from tiering.monitor.plan.replicas import Lags, ReplicaTracker
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.objects.directory import BackupDirectory
@@ -59,7 +59,7 @@ _AURORA_READERS = """
 SELECT server_id, replica_lag_in_msec / 1000.0 FROM aurora_replica_status() WHERE session_id <> 'MASTER_SESSION_ID'"""
 
 
-def collect_postgres(database: Postgres, name: str, replicas: Replicas) -> Sample:
+def collect_postgres(database: Postgres, name: str, replicas: ReplicaTracker) -> Sample:
     """Collect connection usage and replication lag. Membership in `pg_monitor` is sufficient."""
     with database.transaction("inspect", name, read_only=True) as connection:
         [(may_read, is_aurora, share)] = fetch(connection, _SERVER)
@@ -72,7 +72,7 @@ def collect_postgres(database: Postgres, name: str, replicas: Replicas) -> Sampl
     return Sample(values, missing_rights=() if may_read else (right,))
 
 
-def collect_mongo(server: MongoServer, name: str, replicas: Replicas) -> Sample:
+def collect_mongo(server: MongoServer, name: str, replicas: ReplicaTracker) -> Sample:
     """Collect connection usage, and the replication lag of every member that stores data."""
     missing: list[MissingRight] = []
 
@@ -115,9 +115,9 @@ class RedisCollector:
     def __init__(self, url: SecretStr, timeout_seconds: float) -> None:
         self._url, self._timeout_seconds = url, timeout_seconds
         self._client: Any = None
-        self._reports: deque[tuple[float, Report]] = deque()
+        self._reports: deque[tuple[float, ClientReport]] = deque()
         self._last_id = ""
-        self._replicas = Replicas("redis")
+        self._replicas = ReplicaTracker("redis")
 
     def __call__(self) -> Sample:
         """Collect once."""

@@ -8,7 +8,7 @@ import numpy as np
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset, Tier
-from tiering.monitor.plan.data_map import UNIT, Stage, Total, Units
+from tiering.monitor.plan.data_map import UNIT, LifecycleStage, Units, UnitTotal
 from tiering.stores.postgres.connection import fetch
 
 POSTGRES_EPOCH = 946_684_800
@@ -39,14 +39,14 @@ def moved_units(connection: Connection, dataset: Dataset) -> list[Units]:
         units = np.empty(len(begins), UNIT)
         units["begin"], units["end"] = begins // 10**6 + POSTGRES_EPOCH, ends // 10**6 + POSTGRES_EPOCH
         units["rows"], units["bytes"] = rows, sizes
-        units["stage"] = Stage.of(dataset, Tier(tier), storage_class, is_compressed)
+        units["stage"] = LifecycleStage.of(dataset, Tier(tier), storage_class, is_compressed)
         found.append(units)
     return found
 
 
-def when_hot(connection: Connection, dataset: str) -> Total:
+def when_hot(connection: Connection, dataset: str) -> UnitTotal:
     """Sum the sizes that the most recently moved units had in the hot tier."""
-    return Total(*fetch(connection, _WHEN_HOT, (dataset,))[0])
+    return UnitTotal(*fetch(connection, _WHEN_HOT, (dataset,))[0])
 
 
 def quarantine_counts(connection: Connection) -> dict[str, int]:

@@ -24,7 +24,7 @@ _NO_AGE = re.compile(r"updat|modif|delet|expir|birth|^(last|next|due|until|dob|i
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class CandidateFinding:
     """Something that stands in the way of tiering, or that will change with it."""
 
     text: str
@@ -44,7 +44,7 @@ class TimeColumn:
 
 
 @dataclass(slots=True)
-class Candidate:
+class TieringCandidate:
     """A table or collection, filled in as it is inspected.
 
     Attributes:
@@ -63,11 +63,11 @@ class Candidate:
     dataset: str = ""
     entry: dict[str, Any] = field(default_factory=dict)
     days: Mapping[datetime | None, float] = field(default_factory=dict)
-    findings: list[Finding] = field(default_factory=list)
-    children: list[Candidate] = field(default_factory=list)
+    findings: list[CandidateFinding] = field(default_factory=list)
+    children: list[TieringCandidate] = field(default_factory=list)
 
     @property
-    def family(self) -> list[Candidate]:
+    def family(self) -> list[TieringCandidate]:
         """It and all tables below it, parents first."""
         return [self, *(member for child in self.children for member in child.family)]
 
@@ -78,7 +78,7 @@ class Candidate:
 
 
 @dataclass(frozen=True, slots=True)
-class Saving:
+class SavingEstimate:
     """An estimate for a candidate with its children. `older_bytes` maps each of `AGES` to the size of older rows."""
 
     older_bytes: Mapping[str, int]
@@ -122,19 +122,23 @@ def time_entry(time: TimeColumn, zone: str) -> dict[str, str]:
     return {"time_column": time.name, **written, **({"time_zone": zone} if time.needs_zone else {})}
 
 
-def time_findings(candidate: Candidate, times: Sequence[TimeColumn], zone: str) -> Iterator[Finding]:
+def time_findings(candidate: TieringCandidate, times: Sequence[TimeColumn], zone: str) -> Iterator[CandidateFinding]:
     """Say what the owner should check about the chosen time, which is the first."""
     chosen, *others = times
     if others:
         also = ", ".join(other.name for other in others)
-        yield Finding(f"{chosen.name} was chosen as the time, and not {also}", "Change `time_column` if that is wrong.")
+        yield CandidateFinding(
+            f"{chosen.name} was chosen as the time, and not {also}", "Change `time_column` if that is wrong."
+        )
     if chosen.needs_zone:
-        yield Finding(f"{chosen.name} has no time zone; the draft says {zone}", "Change `time_zone` if that is wrong.")
+        yield CandidateFinding(
+            f"{chosen.name} has no time zone; the draft says {zone}", "Change `time_zone` if that is wrong."
+        )
     if undated := round(candidate.days.get(None, 0)):
-        yield Finding(f"{chosen.name} has no time in about {undated:,} of the rows, which never move")
+        yield CandidateFinding(f"{chosen.name} has no time in about {undated:,} of the rows, which never move")
 
 
-def unit_length(candidate: Candidate) -> Span:
+def unit_length(candidate: TieringCandidate) -> Span:
     """Choose a month, unless the fullest one would be too large."""
     months: dict[tuple[int, int], float] = {}
     for day, count in candidate.days.items():
@@ -144,7 +148,7 @@ def unit_length(candidate: Candidate) -> Span:
     return Span(days=1) if fullest > UNIT_BYTES_MAX else Span(months=1)
 
 
-def estimate(candidate: Candidate, after: Span, now: datetime, prices: Prices) -> Saving:
+def estimate(candidate: TieringCandidate, after: Span, now: datetime, prices: Prices) -> SavingEstimate:
     """Estimate what moving the units older than `after` saves. Ages count from the newest row, as in a plan."""
     days = {day: count / sum(candidate.days.values()) for day, count in candidate.days.items() if day}
     reference = min(now, max(days, default=now))
@@ -157,4 +161,6 @@ def estimate(candidate: Candidate, after: Span, now: datetime, prices: Prices) -
     freed, lake = round(size * due), round(data * due * SHRINKS[Transition.WARM_TO_COLD])
     price = dict(prices.gib_month)
     per_month = (freed * price.get("hot", 0) - lake * price.get(StorageClass.STANDARD, 0)) / GIB
-    return Saving({str(age): round(size * share(subtract(reference, age))) for age in AGES}, freed, lake, per_month)
+    return SavingEstimate(
+        {str(age): round(size * share(subtract(reference, age))) for age in AGES}, freed, lake, per_month
+    )

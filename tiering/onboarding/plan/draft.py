@@ -10,7 +10,7 @@ import yaml
 
 from tiering.model import Prices, Span
 from tiering.model.text import format_bytes, one_line, plural
-from tiering.onboarding.plan.candidates import Candidate, estimate
+from tiering.onboarding.plan.candidates import TieringCandidate, estimate
 
 CLASS, RETENTION = "history", "1000y"
 RESTORE_WINDOW = "35d"
@@ -37,7 +37,7 @@ sweep:
 datasets:"""
 
 
-def draft(candidates: Sequence[Candidate], after: Span, now: datetime, prices: Prices) -> str:
+def draft(candidates: Sequence[TieringCandidate], after: Span, now: datetime, prices: Prices) -> str:
     """Return the policy's text. A dataset that cannot move yet is commented out, below the reasons."""
     section = {"currency": prices.currency, "gib_month": dict(prices.gib_month)}
     values = {"name": CLASS, "after": after, "retention": RETENTION, "restore_window": RESTORE_WINDOW}
@@ -55,7 +55,7 @@ def draft(candidates: Sequence[Candidate], after: Span, now: datetime, prices: P
     return "\n".join(lines)
 
 
-def trial(candidate: Candidate) -> str:
+def trial(candidate: TieringCandidate) -> str:
     """Return a policy of one candidate, for the parser and the checks of an installation."""
     datasets = {member.dataset: member.entry for member in candidate.family}
     return _yaml(CLASS, {"warm_to_cold": "1y", "retention": RETENTION}) + _yaml("datasets", datasets)

@@ -17,7 +17,7 @@ import tiering.sql
 from tiering.lifecycle.documents.trash import is_trash
 from tiering.lifecycle.stores.mark_holders import COLLECTION as MARKS
 from tiering.model import Dataset
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.postgres import existing
 from tiering.stores.postgres import partitions as tables
@@ -156,7 +156,7 @@ def drop_schemas(connection: Connection, datasets: Collection[str]) -> list[str]
     return staying
 
 
-def remove_from_mongo(server: Documents, datasets: Collection[Dataset]) -> None:
+def remove_from_mongo(server: MongoDatabase, datasets: Collection[Dataset]) -> None:
     """Drop our collections in a database, and our indexes on the application's collections."""
     names = "|".join(dataset.name for dataset in datasets)
     ours = re.compile(rf"tiering_(heartbeat|untier)|warm_({names})|(stage_)?rehydrated_({names})_\d{{8}}\w+")

@@ -11,7 +11,7 @@ from pymongo.client_session import ClientSession
 from tiering import errors
 from tiering.model import Unit
 from tiering.stores.bson.batches import RawBatch, ids
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.remove import id_groups, raw, with_ids
 
@@ -19,14 +19,14 @@ COLLECTION = "tiering_untier"
 DOCUMENTS_AT_ONCE, BYTES_AT_ONCE = 500, 2 << 20
 
 
-class Journal:
+class InsertJournal:
     """Inserts each of a unit's documents at most once.
 
     A batch and its entry are one transaction. A standalone server has none, so a crash there can repeat one batch.
     Entries have hashes, because an `_id` may be personal data.
     """
 
-    def __init__(self, server: Documents, collection: str, unit: Unit, history: int) -> None:
+    def __init__(self, server: MongoDatabase, collection: str, unit: Unit, history: int) -> None:
         self._server, self._target, self._entries = server, server.database[collection], server.database[COLLECTION]
         self._of: dict[str, Any] = {"unit": unit.name, "history": history}
         with mapped("read", COLLECTION):
@@ -63,7 +63,7 @@ class Journal:
         return dict(zip(ids(found), found.documents(), strict=True))
 
 
-def forget_journal(server: Documents, unit: Unit | None = None) -> None:
+def forget_journal(server: MongoDatabase, unit: Unit | None = None) -> None:
     """Delete the entries of a unit, or of all."""
     with mapped("clear", COLLECTION):
         server.database[COLLECTION].delete_many({"unit": unit.name} if unit else {})

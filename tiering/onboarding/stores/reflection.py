@@ -13,7 +13,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset
-from tiering.onboarding.plan.candidates import Candidate, TimeColumn, epoch_format, may_be_time
+from tiering.onboarding.plan.candidates import TieringCandidate, TimeColumn, epoch_format, may_be_time
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres import times
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, identifier, mapped
@@ -52,7 +52,7 @@ _VIEWS = f"""{TREE}, readers (id) AS (
 
 
 @dataclass(frozen=True, slots=True)
-class Structure:
+class TableKeys:
     """A table's keys.
 
     Attributes:
@@ -66,12 +66,12 @@ class Structure:
     parents: list[tuple[str, bool]]
 
 
-class Reflection:
+class DatabaseReflection:
     """One database. Each statement is a transaction of its own, so no lock is held for long."""
 
     def __init__(self, connection: Connection, inspector: sqlalchemy.Inspector) -> None:
         self.connection, self._inspector = connection, inspector
-        self.tables = {row[0]: Candidate("table", *row) for row in fetch(connection, _TABLES)}
+        self.tables = {row[0]: TieringCandidate("table", *row) for row in fetch(connection, _TABLES)}
         self._dimensions: dict[str, str] = {}
         self._compressed: set[str] = set()
         has_timescale = tables.exists(connection, "timescaledb_information.dimensions")
@@ -81,7 +81,7 @@ class Reflection:
                 self._compressed.add(name)
                 self.tables[name].size_bytes = self.tables[name].data_bytes = size
 
-    def structure(self, table: str) -> Structure:
+    def structure(self, table: str) -> TableKeys:
         """Reflect a table's keys."""
         schema, name = table.split(".", 1)
         with _unwrapped():
@@ -96,7 +96,7 @@ class Reflection:
             (f"{one['referred_schema']}.{one['referred_table']}", one["options"].get("ondelete") == "CASCADE")
             for one in foreign
         ]
-        return Structure(key, unique, parents)
+        return TableKeys(key, unique, parents)
 
     def dimension(self, table: str) -> str | None:
         """Return the column by whose ranges a table is divided into partitions or chunks."""
@@ -130,7 +130,7 @@ class Reflection:
 
 
 @contextmanager
-def reflected(database: Postgres) -> Iterator[Reflection]:
+def reflected(database: Postgres) -> Iterator[DatabaseReflection]:
     """Connect to a database for `tiering init`."""
     with closing(database.connect("inspect")) as connection, mapped("inspect", database.name), _unwrapped():
         connection.autocommit = True
@@ -139,7 +139,7 @@ def reflected(database: Postgres) -> Iterator[Reflection]:
             "postgresql+psycopg2://", creator=lambda: connection, poolclass=sqlalchemy.StaticPool
         )
         with engine.connect() as wrapped:
-            yield Reflection(connection, sqlalchemy.inspect(wrapped))
+            yield DatabaseReflection(connection, sqlalchemy.inspect(wrapped))
 
 
 @contextmanager

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from tiering.onboarding.plan.candidates import Candidate
-from tiering.stores.mongo.documents import Documents
+from tiering.onboarding.plan.candidates import TieringCandidate
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import mapped
 
 DOCUMENTS = 2000
@@ -14,7 +14,7 @@ _OURS = re.compile(r"(tiering|warm|trash|rehydrated|stage_rehydrated)_")
 _TIME_CHARACTERS_MAX = 40
 
 
-def list_collections(server: Documents) -> list[Candidate]:
+def list_collections(server: MongoDatabase) -> list[TieringCandidate]:
     """List the application's collections with their sizes."""
     found = []
     for name in (name for name in server.collections() if not _OURS.match(name)):
@@ -22,17 +22,19 @@ def list_collections(server: Documents) -> list[Candidate]:
             stats = server.database.command("collStats", name)
         # The files of new documents grow only at the next checkpoint; a tenth is less than they compress to.
         data = max(int(stats["storageSize"]), int(stats["size"]) // 10)
-        found.append(Candidate("collection", name, data + int(stats["totalIndexSize"]), data, stats.get("count", 0)))
+        found.append(
+            TieringCandidate("collection", name, data + int(stats["totalIndexSize"]), data, stats.get("count", 0))
+        )
     return found
 
 
-def list_options(server: Documents) -> dict[str, dict[str, Any]]:
+def list_options(server: MongoDatabase) -> dict[str, dict[str, Any]]:
     """Return the options of each collection and view."""
     with mapped("list collections", server.name):
         return {one["name"]: one["options"] for one in server.database.list_collections()}
 
 
-def sample(server: Documents, collection: str) -> list[dict[str, Any]]:
+def sample(server: MongoDatabase, collection: str) -> list[dict[str, Any]]:
     """Read random documents, each with only the top-level fields that could be a time."""
     kind = {"$type": "$$this.v"}
     is_short = {"$lte": [{"$strLenBytes": "$$this.v"}, _TIME_CHARACTERS_MAX]}

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any
 
-from tiering.originals.plan import DELETED, Ref
+from tiering.originals.plan import DELETED, VersionReference
 
 _REF = "key, at, id, version, size, subject, vault"
 _SCHEMA = f"""
@@ -20,7 +20,7 @@ _SCHEMA = f"""
 _UNSEEN = "NOT EXISTS (SELECT 1 FROM seen s WHERE s.namespace = r.namespace AND s.id = r.id)"
 
 
-class Index:
+class VersionIndex:
     """Each document's last version and last deletion mark, the stubs' references, and the documents that were seen.
 
     Times of saving are microseconds since 1970.
@@ -30,7 +30,7 @@ class Index:
         self._database = database
         database.executescript(_SCHEMA)
 
-    def add_stored(self, rows: Iterable[tuple[str, Ref, int]]) -> None:
+    def add_stored(self, rows: Iterable[tuple[str, VersionReference, int]]) -> None:
         """Add rows of the store in any order, each with its namespace and time of saving."""
         newer = ", ".join(f"excluded.{name}" for name in _REF.split(", "))
         self._database.executemany(
@@ -39,7 +39,7 @@ class Index:
             ((namespace, ref.version == DELETED, saved, *_values(ref)) for namespace, ref, saved in rows),
         )
 
-    def add_trimmed(self, namespace: str, refs: Iterable[Ref]) -> None:
+    def add_trimmed(self, namespace: str, refs: Iterable[VersionReference]) -> None:
         """Add the references of stubs."""
         rows = ((namespace, *_values(ref)) for ref in refs)
         self._database.executemany("INSERT OR REPLACE INTO trimmed VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
@@ -62,19 +62,19 @@ class Index:
                     WHERE namespace = ? AND id IN (SELECT value FROM json_each(?)) AND deleted IS NULL"""
         return dict(self._database.execute(select, (namespace, json.dumps(list(ids)))))
 
-    def unseen(self, namespace: str) -> Iterator[Ref]:
+    def unseen(self, namespace: str) -> Iterator[VersionReference]:
         """Yield the last version of each document that is neither seen nor marked as deleted."""
         return self._refs("latest", "deleted IS NULL", namespace)
 
-    def unseen_trimmed(self, namespace: str) -> Iterator[Ref]:
+    def unseen_trimmed(self, namespace: str) -> Iterator[VersionReference]:
         """Yield the references of stubs whose documents were not seen."""
         return self._refs("trimmed", "1", namespace)
 
-    def deleted(self, namespace: str, after: int) -> Iterator[Ref]:
+    def deleted(self, namespace: str, after: int) -> Iterator[VersionReference]:
         """Yield the last version of each unseen document that was marked as deleted after a time."""
         return self._refs("latest", f"deleted > {after:d}", namespace)
 
-    def any_confidential(self) -> Ref | None:
+    def any_confidential(self) -> VersionReference | None:
         """Return one of the current versions that are in the vault."""
         select = f"SELECT {_REF} FROM latest WHERE vault IS NOT NULL AND deleted IS NULL LIMIT 1"
         return next(map(_ref, self._database.execute(select)), None)
@@ -90,16 +90,16 @@ class Index:
         for condition in ("IS NULL ORDER BY id", "IS NOT NULL"):
             yield from self._database.execute(select.format(condition), (namespace,))
 
-    def _refs(self, table: str, condition: str, namespace: str) -> Iterator[Ref]:
+    def _refs(self, table: str, condition: str, namespace: str) -> Iterator[VersionReference]:
         """Select in the order of the lake's yearly files. Sorting reads all rows first, so the caller may write."""
         select = f"""SELECT {_REF} FROM {table} r WHERE namespace = ? AND {condition} AND {_UNSEEN}
                      ORDER BY substr(at, 1, 4), key, at, id"""
         return map(_ref, self._database.execute(select, (namespace,)))
 
 
-def _ref(row: tuple[Any, ...]) -> Ref:
-    return Ref(row[0], datetime.fromisoformat(row[1]), *row[2:])
+def _ref(row: tuple[Any, ...]) -> VersionReference:
+    return VersionReference(row[0], datetime.fromisoformat(row[1]), *row[2:])
 
 
-def _values(ref: Ref) -> tuple[Any, ...]:
+def _values(ref: VersionReference) -> tuple[Any, ...]:
     return ref.key, ref.at.isoformat(), *ref[2:]

@@ -13,12 +13,12 @@ from pydantic import SecretStr
 from pymongo.errors import OperationFailure
 
 from tiering.errors import PermanentError
-from tiering.originals.plan import Ref, unpack_refs
+from tiering.originals.plan import VersionReference, unpack_refs
 from tiering.originals.stores.documents import split_documents
 from tiering.stores.mongo.client import mean_document_bytes
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.remove import raw
-from tiering.stores.mongo.server.connection import CODEC, RECOVERY, MongoServer, Shape
+from tiering.stores.mongo.server.connection import CODEC, RECOVERY, CollectionShape, MongoServer
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ BATCH_BYTES = 2 << 20
 _UNAUTHORIZED = 13
 
 
-class Server(MongoServer):
+class SourceServer(MongoServer):
     """Some databases of a server. Through the gateway, this client causes no recall."""
 
     def __init__(self, url: SecretStr, name: str, databases: Sequence[str]) -> None:
@@ -41,7 +41,7 @@ class Server(MongoServer):
         """List the chosen databases."""
         return self.names
 
-    def _shape(self, database: str, listed: Mapping[str, Any]) -> Shape | None:
+    def _shape(self, database: str, listed: Mapping[str, Any]) -> CollectionShape | None:
         if listed.get("type") == "timeseries":
             log.warning("%s.%s is a time series collection, whose originals are not kept", database, listed["name"])
             return None
@@ -56,7 +56,7 @@ class Server(MongoServer):
                 for data in raw(cursor):
                     yield from split_documents(data)
 
-    def trimmed(self, namespace: str) -> Iterator[Ref]:
+    def trimmed(self, namespace: str) -> Iterator[VersionReference]:
         """Yield the documents that are trimmed or about to be."""
         for stub in self._own(STUBS, {"ns": namespace, "state": {"$ne": "recalled"}}, ["refs"]):
             yield from unpack_refs(stub["refs"])
@@ -102,12 +102,12 @@ class Server(MongoServer):
         return True
 
 
-def encode_shape(shape: Shape) -> bytes:
+def encode_shape(shape: CollectionShape) -> bytes:
     """Make a document of a definition. It is opaque, or a validator that names a password would be confidential."""
     return bson.encode({"_id": shape.namespace, "shape": bson.encode(asdict(shape), codec_options=CODEC)})
 
 
-def decode_shape(document: bytes) -> Shape:
+def decode_shape(document: bytes) -> CollectionShape:
     """Decode the result of `encode_shape`."""
     values = bson.decode(bson.decode(document)["shape"], CODEC)
-    return Shape(**values | {"indexes": tuple(values["indexes"])})
+    return CollectionShape(**values | {"indexes": tuple(values["indexes"])})

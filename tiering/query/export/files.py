@@ -33,7 +33,7 @@ ROWS_AT_ONCE = 10_000
 
 
 @dataclass(frozen=True, slots=True)
-class Format:
+class ExportFormat:
     """A file format and its options.
 
     Attributes:
@@ -52,7 +52,7 @@ class Format:
         return self.name in _DELIMITERS
 
 
-def format_of(path: Path) -> Format:
+def format_of(path: Path) -> ExportFormat:
     """Return the format that a file's name says. A name without a suffix means CSV.
 
     Raises:
@@ -69,10 +69,10 @@ def format_of(path: Path) -> Format:
         raise BadArgument("write", str(path), "it is not a regular file", "Use `--out -` to write CSV to stdout.")
     if not os.path.isdir(path.parent):
         raise PermanentError("write", str(path), "its directory does not exist", "Choose another path.")
-    return Format(name, is_compressed)
+    return ExportFormat(name, is_compressed)
 
 
-def write(result: pa.Table, path: Path, form: Format) -> int:
+def write(result: pa.Table, path: Path, form: ExportFormat) -> int:
     """Write all rows to a file that only its owner can read. An existing file is replaced atomically.
 
     Returns:
@@ -97,7 +97,7 @@ def write(result: pa.Table, path: Path, form: Format) -> int:
     return guarded
 
 
-def write_to(result: pa.Table, file: IO[bytes], form: Format, subject: str) -> int:
+def write_to(result: pa.Table, file: IO[bytes], form: ExportFormat, subject: str) -> int:
     """Write all rows to an open file, and return the number of guarded cells. Raises BadArgument as `write`."""
     result, guarded = _with_intervals_as_text(result), 0
     try:

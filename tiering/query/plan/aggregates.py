@@ -23,7 +23,7 @@ _SCALAR_FUNCTIONS = ("+", "-", "*", "/", "//", "%", "||", "round", "abs", "great
 
 
 @dataclass(frozen=True, slots=True)
-class Measure:
+class ColumnAggregate:
     """An aggregate of a column, or `count(*)`."""
 
     function: str
@@ -36,13 +36,13 @@ class Measure:
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class AggregateSummary:
     """The aggregates that a statement needs of its only dataset, per combination of values of some columns."""
 
     groups: tuple[Column, ...]
-    measures: tuple[Measure, ...]
+    measures: tuple[ColumnAggregate, ...]
 
-    def result_of(self, measure: Measure) -> Column:
+    def result_of(self, measure: ColumnAggregate) -> Column:
         """Return the column in which a part has a measure's value."""
         name, column = f"tiering measure {self.measures.index(measure)}", measure.column
         if column is None or measure.function == "count":
@@ -57,14 +57,14 @@ class Summary:
         return (*self.groups, *map(self.result_of, self.measures))
 
 
-def find_summary(select: Node, columns: Sequence[Column], key: Sequence[str]) -> Summary | None:
+def find_summary(select: Node, columns: Sequence[Column], key: Sequence[str]) -> AggregateSummary | None:
     """Return what a SELECT from one dataset aggregates, whatever its WHERE; None if it needs the rows themselves."""
     if not _is_plain(select):
         return None
     by_name = {column.name.lower(): column for column in columns}
     aliases = {item["alias"].lower() for item in select["select_list"]}
     groups: dict[str, Column] = {}
-    measures: list[Measure] = []
+    measures: list[ColumnAggregate] = []
     for node, measure in _expressions(_clauses(select), by_name):
         if measure:
             measures.append(measure)
@@ -80,11 +80,13 @@ def find_summary(select: Node, columns: Sequence[Column], key: Sequence[str]) ->
     if any(column.kind not in _GROUPED for column in groups.values()):
         return None
     # NaN and the infinities are NULL in a query, in every tier. The extremes show whether a part has any.
-    measures += [Measure(edge, column) for column in columns if column.kind in _WITH_SPECIALS for edge in _EXTREMES]
-    return Summary(tuple(groups.values()), tuple(dict.fromkeys(measures)))
+    measures += [
+        ColumnAggregate(edge, column) for column in columns if column.kind in _WITH_SPECIALS for edge in _EXTREMES
+    ]
+    return AggregateSummary(tuple(groups.values()), tuple(dict.fromkeys(measures)))
 
 
-def combining(select: Node, summary: Summary, parts: Node, name_of: Callable[[Node], str]) -> Node:
+def combining(select: Node, summary: AggregateSummary, parts: Node, name_of: Callable[[Node], str]) -> Node:
     """Return the same SELECT over `parts`, a subquery that has applied its WHERE and has the summary's columns."""
     combined = deepcopy(select)
     columns = (*summary.groups, *(measure.column for measure in summary.measures if measure.column))
@@ -120,7 +122,7 @@ def _clauses(select: Node) -> list[object]:
     return [select["select_list"], select["group_expressions"], select["having"], modifiers]
 
 
-def _expressions(part: object, by_name: Mapping[str, Column]) -> Iterator[tuple[Node, Measure | None]]:
+def _expressions(part: object, by_name: Mapping[str, Column]) -> Iterator[tuple[Node, ColumnAggregate | None]]:
     """Yield every expression that is not inside a measure, and its measure if it is one."""
     inside: set[int] = set()
     for node in walk(part):
@@ -130,20 +132,20 @@ def _expressions(part: object, by_name: Mapping[str, Column]) -> Iterator[tuple[
             yield node, measure
 
 
-def _measure_of(node: Node, by_name: Mapping[str, Column]) -> Measure | None:
+def _measure_of(node: Node, by_name: Mapping[str, Column]) -> ColumnAggregate | None:
     if node["class"] != "FUNCTION" or node["schema"] or node["export_state"]:
         return None
     if node["distinct"] or node["filter"] or node["order_bys"]["orders"]:
         return None
     function, children = node["function_name"], node["children"]
     if function == "count_star":
-        return Measure("count", None)
+        return ColumnAggregate("count", None)
     if len(children) != 1 or (column := _column_of(children[0], by_name)) is None:
         return None
     # The sum of floats depends on their order, and the minimum of text on its collation.
     is_exact = column.kind in _INTEGERS or (column.kind is Kind.DECIMAL and column.precision <= _SUMMED_DIGITS_MAX)
     is_allowed = {"count": True, "sum": is_exact, "min": column.kind in _ORDERED, "max": column.kind in _ORDERED}
-    return Measure(function, column) if is_allowed.get(function) else None
+    return ColumnAggregate(function, column) if is_allowed.get(function) else None
 
 
 def _column_of(node: Node, by_name: Mapping[str, Column]) -> Column | None:

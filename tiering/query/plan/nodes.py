@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 
 from tiering.query.plan.syntax import Node
-from tiering.query.plan.text_types import Family, TextType
+from tiering.query.plan.text_types import ComparisonFamily, TextType
 
 _NUMBER = re.compile(r"(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d{1,3})?")
 _NAMED_TYPES = ("UNBOUND", "USER", "INTERVAL", "LIST")
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class TextOrigin:
     """Says that an expression yields the stored text of a type: a value of these columns, or one of these constants."""
 
     type: TextType
@@ -29,7 +29,7 @@ class Origin:
 
 
 @dataclass(frozen=True, slots=True)
-class Field:
+class ResultField:
     """A column of a table or of a result.
 
     Attributes:
@@ -38,26 +38,26 @@ class Field:
     """
 
     name: str
-    origin: Origin | None = None
+    origin: TextOrigin | None = None
     table: str = ""
     node: Node = field(default_factory=dict)
     is_merged: bool = False
 
 
-UNKNOWN = Field("")
+UNKNOWN = ResultField("")
 """Stands for any number of columns, such as those of a table function."""
 
 
 @dataclass(frozen=True, slots=True)
-class Scope:
+class NameScope:
     """The names that an expression can see: tables, columns, aliases of the select list, and the enclosing query."""
 
-    tables: Mapping[str, Sequence[Field]]
-    fields: Sequence[Field] = ()
-    aliases: list[Field] = field(default_factory=list)
-    outer: Scope | None = None
+    tables: Mapping[str, Sequence[ResultField]]
+    fields: Sequence[ResultField] = ()
+    aliases: list[ResultField] = field(default_factory=list)
+    outer: NameScope | None = None
 
-    def find(self, path: Sequence[str]) -> Field | None:
+    def find(self, path: Sequence[str]) -> ResultField | None:
         """Resolve a column reference."""
         name, table = path[-1].lower(), path[-2].lower() if len(path) > 1 else None
         for one in (*self.fields, *self.aliases):
@@ -96,7 +96,7 @@ def _constant(kind: str, value: object) -> Node:
     return _expression("CONSTANT", "VALUE_CONSTANT", value={"type": {"id": kind}, "is_null": False, "value": value})
 
 
-def positions(fields: Sequence[Field]) -> list[Node]:
+def positions(fields: Sequence[ResultField]) -> list[Node]:
     """Build the select list that leaves a query's result unchanged in `select_from`."""
     return [column(f"tiering_{index}") | {"alias": one.name} for index, one in enumerate(fields)]
 
@@ -164,7 +164,7 @@ def is_plain_numeric(node: Node, statement: str) -> bool:
 
 def constant_text(node: Node, kind: TextType, statement: str) -> str | None:
     """Return the text of a constant that PostgreSQL would read as a value of a type; None for other expressions."""
-    is_numeric = kind.family is Family.NUMERIC
+    is_numeric = kind.family is ComparisonFamily.NUMERIC
     if node.get("class") == "CAST":
         is_own = is_plain_numeric(node, statement) if is_numeric else node["cast_type"]["id"] in _NAMED_TYPES
         return constant_text(node["child"], kind, statement) if is_own else None

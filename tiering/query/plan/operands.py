@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from tiering.query.plan import nodes
-from tiering.query.plan.nodes import Origin
+from tiering.query.plan.nodes import TextOrigin
 from tiering.query.plan.syntax import BadQuery, Node
-from tiering.query.plan.text_types import Family
+from tiering.query.plan.text_types import ComparisonFamily
 
 
-class Purpose(StrEnum):
+class MacroPurpose(StrEnum):
     """What a macro makes of a text."""
 
     VALUE = "value"  # its value in a DuckDB type
@@ -26,62 +26,62 @@ class Macro:
     """A macro that the rewritten query needs. Its origin has every constant that it is applied to."""
 
     name: str
-    purpose: Purpose
-    origin: Origin
+    purpose: MacroPurpose
+    origin: TextOrigin
 
 
-def refusal(origin: Origin, problem: str, hint: str = "") -> BadQuery:
+def refusal(origin: TextOrigin, problem: str, hint: str = "") -> BadQuery:
     """Make the error for an operation on a column that cannot give PostgreSQL's answer."""
     name = origin.names[0]
     name = name if name.isidentifier() else '"' + name.replace('"', '""') + '"'
     cast = {
-        Family.NUMERIC: f"Cast it to a floating-point number: `{name}::double`.",
-        Family.JSON_PART: f"Extract the member as text, and cast a number: `({name}->>'key')::double`.",
-        Family.CITEXT: f"Use its text in lower case: `lower({name}::text)`.",
+        ComparisonFamily.NUMERIC: f"Cast it to a floating-point number: `{name}::double`.",
+        ComparisonFamily.JSON_PART: f"Extract the member as text, and cast a number: `({name}->>'key')::double`.",
+        ComparisonFamily.CITEXT: f"Use its text in lower case: `lower({name}::text)`.",
     }.get(origin.type.family, f"Cast it to text to work with its characters: `{name}::text`.")
     return BadQuery("query", "SQL", f"column {', '.join(origin.names)} ({origin.type.name}) {problem}", hint or cast)
 
 
 @dataclass(slots=True)
-class Operands:
+class OperandRewriter:
     """Changes the operands of one statement in place."""
 
     statement: str
-    macros: dict[tuple[Purpose, Origin], Macro] = field(default_factory=dict)
+    macros: dict[tuple[MacroPurpose, TextOrigin], Macro] = field(default_factory=dict)
 
-    def need(self, purpose: Purpose, origin: Origin) -> str:
+    def need(self, purpose: MacroPurpose, origin: TextOrigin) -> str:
         """Return the name of a macro. Equal expressions get the same one, so that they still match in GROUP BY."""
-        if origin.type.family is Family.NATIVE and purpose is not Purpose.GROUPING:
-            purpose = Purpose.VALUE
-        elif purpose is Purpose.EQUALITY and not origin.type.has_one_spelling:
-            purpose = Purpose.ORDER
+        if origin.type.family is ComparisonFamily.NATIVE and purpose is not MacroPurpose.GROUPING:
+            purpose = MacroPurpose.VALUE
+        elif purpose is MacroPurpose.EQUALITY and not origin.type.has_one_spelling:
+            purpose = MacroPurpose.ORDER
         fresh = Macro(f"tiering_{purpose}_{len(self.macros)}", purpose, origin)
         # A view has one spelling for each value, so all grouped columns of a type share a macro.
-        columns = frozenset() if purpose is Purpose.GROUPING else origin.columns
-        macro = self.macros.setdefault((purpose, Origin(origin.type, columns)), fresh)
+        columns = frozenset() if purpose is MacroPurpose.GROUPING else origin.columns
+        macro = self.macros.setdefault((purpose, TextOrigin(origin.type, columns)), fresh)
         known = macro.origin
-        macro.origin = Origin(origin.type, known.columns | origin.columns, known.constants | origin.constants)
+        macro.origin = TextOrigin(origin.type, known.columns | origin.columns, known.constants | origin.constants)
         return macro.name
 
-    def convert(self, node: Node, origin: Origin | None) -> None:
+    def convert(self, node: Node, origin: TextOrigin | None) -> None:
         """Give an operand its DuckDB type, if it has one."""
         if origin and origin.type.has_value:
-            nodes.wrap(node, self.need(Purpose.VALUE, origin))
+            nodes.wrap(node, self.need(MacroPurpose.VALUE, origin))
 
-    def group(self, origin: Origin | None) -> None:
+    def group(self, origin: TextOrigin | None) -> None:
         """Note that DuckDB groups or joins rows by an operand's text."""
         if origin and not origin.type.has_one_spelling:
-            self.need(Purpose.GROUPING, origin)
+            self.need(MacroPurpose.GROUPING, origin)
 
-    def compare(self, operands: Sequence[Node], origins: Sequence[Origin | None], purpose: Purpose) -> None:
+    def compare(self, operands: Sequence[Node], origins: Sequence[TextOrigin | None], purpose: MacroPurpose) -> None:
         """Make operands compare with each other as in PostgreSQL.
 
         Raises:
             BadQuery: that is not possible.
         """
-        is_equality = purpose is Purpose.EQUALITY
+        is_equality = purpose is MacroPurpose.EQUALITY
         for origin in origins:
-            if origin and origin.type.family is Family.JSON_PART:
+            if origin and origin.type.family is ComparisonFamily.JSON_PART:
                 if is_equality:
                     return
                 raise refusal(origin, "has members that cannot be ordered after `->`")
@@ -90,12 +90,12 @@ class Operands:
                 nodes.wrap(operand, self.need(purpose, common))
             return
         for operand, origin in zip(operands, origins, strict=True):
-            is_text = is_equality and origin and origin.type.family in (Family.ENUM, Family.CITEXT)
+            is_text = is_equality and origin and origin.type.family in (ComparisonFamily.ENUM, ComparisonFamily.CITEXT)
             if origin and not origin.type.has_value and not is_text:
                 raise refusal(origin, "can be compared only with constants and with columns of its type")
             self.convert(operand, origin)
 
-    def choose(self, operands: Sequence[Node], origins: Sequence[Origin | None]) -> Origin | None:
+    def choose(self, operands: Sequence[Node], origins: Sequence[TextOrigin | None]) -> TextOrigin | None:
         """Give the alternatives of CASE, COALESCE or UNION one type. Return their origin if they remain text."""
         if common := self.common(operands, origins):
             return common
@@ -103,7 +103,7 @@ class Operands:
             self.convert(operand, origin)
         return None
 
-    def common(self, operands: Sequence[Node], origins: Sequence[Origin | None]) -> Origin | None:
+    def common(self, operands: Sequence[Node], origins: Sequence[TextOrigin | None]) -> TextOrigin | None:
         """If all operands are text of one type or its constants, turn the constants into text and join the origins."""
         known = [origin for origin in origins if origin]
         if len({origin.type for origin in known}) != 1:
@@ -116,4 +116,4 @@ class Operands:
         for node, text in zip(others, texts, strict=True):
             nodes.become(node, nodes.text(text))
         columns = frozenset(column for origin in known for column in origin.columns)
-        return Origin(kind, columns, frozenset(texts).union(*(origin.constants for origin in known)))
+        return TextOrigin(kind, columns, frozenset(texts).union(*(origin.constants for origin in known)))

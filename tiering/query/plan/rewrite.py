@@ -15,10 +15,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tiering.query.plan import nodes
-from tiering.query.plan.nodes import UNKNOWN, Field, Origin, Scope
-from tiering.query.plan.operands import Operands, Purpose, refusal
+from tiering.query.plan.nodes import UNKNOWN, NameScope, ResultField, TextOrigin
+from tiering.query.plan.operands import MacroPurpose, OperandRewriter, refusal
 from tiering.query.plan.syntax import Node, walk
-from tiering.query.plan.text_types import JSON_PART, Family
+from tiering.query.plan.text_types import JSON_PART, ComparisonFamily
 
 _EQUALITIES = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL", "COMPARE_DISTINCT_FROM", "COMPARE_NOT_DISTINCT_FROM")
 _PICKING = ("first", "last", "any_value", "arbitrary", "lag", "lead", "first_value", "last_value", "nth_value")
@@ -39,7 +39,7 @@ INTERVAL_OF_PARTS = "tiering_interval"
 
 
 @dataclass(slots=True)
-class Rewriter:
+class StatementRewriter:
     """Rewrites one statement in place. Its methods return the origin of whatever remains stored text.
 
     Attributes:
@@ -47,24 +47,24 @@ class Rewriter:
         unconverted: the columns that one of DuckDB's own constructs, such as SUMMARIZE, uses as text.
     """
 
-    operands: Operands
+    operands: OperandRewriter
     name_of: Callable[[Node], str]
     unconverted: set[str] = field(default_factory=set)
 
-    def statement(self, select: Node, datasets: Mapping[str, Sequence[Field]]) -> list[Field]:
+    def statement(self, select: Node, datasets: Mapping[str, Sequence[ResultField]]) -> list[ResultField]:
         """Rewrite a statement and return its result's columns. Raises BadQuery if an operation cannot be exact."""
-        return self._query(select, Scope(datasets))
+        return self._query(select, NameScope(datasets))
 
     # -- queries ------------------------------------------------------------------------------------------------
 
-    def _query(self, node: Node, outer: Scope) -> list[Field]:
+    def _query(self, node: Node, outer: NameScope) -> list[ResultField]:
         for entry in node["cte_map"]["map"]:
             fields = _renamed(self._query(entry["value"]["query"]["node"], outer), entry["value"]["aliases"])
             outer = replace(outer, tables={**outer.tables, entry["key"].lower(): fields})
         return self._select(node, outer) if node["type"] == "SELECT_NODE" else self._set_operation(node, outer)
 
-    def _select(self, node: Node, outer: Scope) -> list[Field]:
-        scope = Scope(outer.tables, self._source(node["from_table"], outer), [], outer)
+    def _select(self, node: Node, outer: NameScope) -> list[ResultField]:
+        scope = NameScope(outer.tables, self._source(node["from_table"], outer), [], outer)
         outputs = [output for item in node["select_list"] for output in self._outputs(item, scope)]
         self._convert([node["where_clause"], node["having"], node["qualify"]], scope)
         for item in node["group_expressions"]:
@@ -87,7 +87,7 @@ class Rewriter:
             if names[0] in macros and not any(name in _PICKING or _PICKING_BY.fullmatch(name) for name in names):
                 nodes.wrap(key, "any_value")
 
-    def _outputs(self, item: Node, scope: Scope) -> list[Field]:
+    def _outputs(self, item: Node, scope: NameScope) -> list[ResultField]:
         if item["class"] == "STAR":
             return list(self._star(item, scope))
         before = deepcopy(item)
@@ -97,12 +97,12 @@ class Rewriter:
         name = item["alias"] or before.get("column_names", [""])[-1] or self.name_of(before)
         if item != before and before["class"] != "POSITIONAL_REFERENCE":
             item["alias"] = name
-        output = Field(name, origin, node=item)
+        output = ResultField(name, origin, node=item)
         if item["alias"]:
             scope.aliases.append(output)
         return [output]
 
-    def _star(self, star: Node, scope: Scope) -> Iterator[Field]:
+    def _star(self, star: Node, scope: NameScope) -> Iterator[ResultField]:
         table = star["relation_name"].lower()
         excluded = {("", name.lower()) for name in star["exclude_list"]}
         excluded |= {(one["table"].lower(), one["column"].lower()) for one in star.get("qualified_exclude_list", ())}
@@ -115,19 +115,21 @@ class Rewriter:
             if (one.table != table if table else one.is_merged) or {("", name), (one.table, name)} & excluded:
                 continue
             if name in replaced:
-                yield Field(one.name, self._expression(replaced[name], scope), node=replaced[name])
+                yield ResultField(one.name, self._expression(replaced[name], scope), node=replaced[name])
             else:
                 yield replace(one, name=renamed[name]) if name in renamed else one
 
-    def _modifiers(self, modifiers: Sequence[Node], outputs: Sequence[Field], scope: Scope) -> None:
+    def _modifiers(self, modifiers: Sequence[Node], outputs: Sequence[ResultField], scope: NameScope) -> None:
         """Rewrite ORDER BY and DISTINCT ON, whose items may name an output or give its position."""
         for modifier in modifiers:
             orders = modifier.get("orders", [])
             if orders and orders[0]["expression"]["class"] == "STAR" and any(one.origin for one in outputs):
                 numbers = range(1, len(outputs) + 1)
                 orders[:] = [orders[0] | {"expression": nodes.integer(number)} for number in numbers]
-            items = [(order["expression"], Purpose.ORDER) for order in orders]
-            for item, purpose in items + [(one, Purpose.EQUALITY) for one in modifier.get("distinct_on_targets", ())]:
+            items = [(order["expression"], MacroPurpose.ORDER) for order in orders]
+            for item, purpose in items + [
+                (one, MacroPurpose.EQUALITY) for one in modifier.get("distinct_on_targets", ())
+            ]:
                 number, path = nodes.number_of(item), item.get("column_names", ())
                 output = _at(outputs, number) if number else _named(outputs, path[0]) if len(path) == 1 else None
                 if output is None:
@@ -136,7 +138,7 @@ class Rewriter:
                     nodes.become(item, deepcopy(output.node))
                     self.operands.compare([item], [output.origin], purpose)
 
-    def _set_operation(self, node: Node, outer: Scope) -> list[Field]:
+    def _set_operation(self, node: Node, outer: NameScope) -> list[ResultField]:
         left = self._query(node["left"], outer)
         if node["type"] == "RECURSIVE_CTE_NODE":
             left = self._converted(node["left"], left)  # the recursive part may compute with the values
@@ -150,14 +152,14 @@ class Rewriter:
             items, modifiers, node["modifiers"] = nodes.positions(outputs), node["modifiers"], []
             outputs = [replace(one, node=item) for one, item in zip(outputs, items, strict=True)]
             nodes.select_from(node, items, modifiers)
-            self._modifiers(modifiers, outputs, Scope(outer.tables, outputs, [], outer))
-        return [one if one is UNKNOWN else Field(one.name, one.origin) for one in outputs]
+            self._modifiers(modifiers, outputs, NameScope(outer.tables, outputs, [], outer))
+        return [one if one is UNKNOWN else ResultField(one.name, one.origin) for one in outputs]
 
-    def _united(self, node: Node, left: Sequence[Field], right: Sequence[Field]) -> list[Field]:
+    def _united(self, node: Node, left: Sequence[ResultField], right: Sequence[ResultField]) -> list[ResultField]:
         """Give the columns of both sides of a set operation the same types."""
         _require_known([*left, *right], [*left, *right])
         sides = [(left, nodes.positions(left)), (right, nodes.positions(right))]
-        partners: list[list[tuple[Field, Node]]] = []
+        partners: list[list[tuple[ResultField, Node]]] = []
         for fields, items in sides:
             for index, (one, item) in enumerate(zip(fields, items, strict=True)):
                 if node.get("setop_type") == "UNION_BY_NAME":
@@ -168,14 +170,16 @@ class Rewriter:
                     nodes.become(item, one.node)
                 partners[index].append((one, item))
         outputs = [
-            Field(pairs[0][0].name, self.operands.choose([item for _, item in pairs], [one.origin for one, _ in pairs]))
+            ResultField(
+                pairs[0][0].name, self.operands.choose([item for _, item in pairs], [one.origin for one, _ in pairs])
+            )
             for pairs in partners
         ]
         for side, (fields, items) in zip(("left", "right"), sides, strict=True):
             self._project(node[side], fields, items)
         return outputs
 
-    def _converted(self, query: Node, fields: Sequence[Field]) -> list[Field]:
+    def _converted(self, query: Node, fields: Sequence[ResultField]) -> list[ResultField]:
         """Make a query return values instead of text where it can."""
         items = nodes.positions(fields)
         for one, item in zip(fields, items, strict=True):
@@ -183,14 +187,14 @@ class Rewriter:
         self._project(query, fields, items)
         return [replace(one, origin=None) if one.origin and one.origin.type.has_value else one for one in fields]
 
-    def _project(self, query: Node, fields: Sequence[Field], items: Sequence[Node]) -> None:
+    def _project(self, query: Node, fields: Sequence[ResultField], items: Sequence[Node]) -> None:
         if items != nodes.positions(fields):
             _require_known(fields, fields)
             nodes.select_from(query, items)
 
-    def _source(self, node: Node, outer: Scope) -> list[Field]:
+    def _source(self, node: Node, outer: NameScope) -> list[ResultField]:
         """Return the columns of a FROM clause."""
-        fields: Sequence[Field] = [UNKNOWN]
+        fields: Sequence[ResultField] = [UNKNOWN]
         match node["type"]:
             case "EMPTY":
                 return []
@@ -202,25 +206,25 @@ class Rewriter:
                 fields = self._query(node["subquery"]["node"], outer)
             case "EXPRESSION_LIST":
                 self._convert(node["values"], outer)
-                fields = [Field(f"col{index}") for index in range(len(node["values"][0]))]
+                fields = [ResultField(f"col{index}") for index in range(len(node["values"][0]))]
             case "TABLE_FUNCTION":
                 self._expression(node["function"], outer)
             case "PIVOT":
                 fields = [UNKNOWN, *self._source(node["source"], outer)]
-                self._convert(node["aggregates"], Scope(outer.tables, fields, [], outer))
+                self._convert(node["aggregates"], NameScope(outer.tables, fields, [], outer))
             case "SHOW_REF" if node["query"]:
                 described = self._query(node["query"], outer)
                 self._use_as_text(described if node["show_type"] == "SUMMARY" else ())
         table = (node["alias"] or node.get("table_name", "")).lower()
         return [
-            one if one is UNKNOWN else Field(one.name, one.origin, table, nodes.column(table, one.name))
+            one if one is UNKNOWN else ResultField(one.name, one.origin, table, nodes.column(table, one.name))
             for one in _renamed(fields, node.get("column_name_alias", ()))
         ]
 
-    def _join(self, node: Node, outer: Scope) -> list[Field]:
+    def _join(self, node: Node, outer: NameScope) -> list[ResultField]:
         left = self._source(node["left"], outer)
-        right = self._source(node["right"], Scope(outer.tables, left, [], outer))
-        self._convert(node["condition"], Scope(outer.tables, [*left, *right], [], outer))
+        right = self._source(node["right"], NameScope(outer.tables, left, [], outer))
+        self._convert(node["condition"], NameScope(outer.tables, [*left, *right], [], outer))
         is_natural = node["ref_type"] == "NATURAL"
         for name in [one.name for one in right if one.name] if is_natural else node["using_columns"]:
             first, second = _named(left, name), _named(right, name)
@@ -228,19 +232,19 @@ class Rewriter:
                 right = [replace(one, is_merged=True) if one is second else one for one in right]
                 if origin := first.origin or second.origin:
                     common = self.operands.common([nodes.column(name)] * 2, [first.origin, second.origin])
-                    if not common and origin.type.family not in (Family.ENUM, Family.NATIVE):
+                    if not common and origin.type.family not in (ComparisonFamily.ENUM, ComparisonFamily.NATIVE):
                         raise refusal(origin, "is joined with a column of another type", "Join with ON instead.")
                     self.operands.group(common)
                     merged = replace(first, origin=common or first.origin, node=nodes.column(name))
                     left = [merged if one is first else one for one in left]
         return left if node["join_type"] in ("SEMI", "ANTI") else [*left, *right]
 
-    def _use_as_text(self, fields: Sequence[Field]) -> None:
+    def _use_as_text(self, fields: Sequence[ResultField]) -> None:
         self.unconverted.update(name for one in fields if one.origin for name in one.origin.names)
 
     # -- expressions --------------------------------------------------------------------------------------------
 
-    def _expression(self, node: Node, scope: Scope) -> Origin | None:
+    def _expression(self, node: Node, scope: NameScope) -> TextOrigin | None:
         match node["class"], node["type"]:
             case "COLUMN_REF", _:
                 found = scope.find(node["column_names"])
@@ -262,16 +266,18 @@ class Rewriter:
                 return self._choose(node["children"], scope)
             case "LAMBDA", _ if node["expr"]["class"] == "CONSTANT":  # the operator `->` of JSON
                 origin = self._expression(node["lhs"], scope)
-                return Origin(JSON_PART, origin.columns) if origin else None
+                return TextOrigin(JSON_PART, origin.columns) if origin else None
             case "LAMBDA", _:
-                parameters = [Field(one["column_names"][-1]) for one in walk(node["lhs"]) if "column_names" in one]
-                self._convert(node["expr"], Scope(scope.tables, parameters, [], scope))
+                parameters = [
+                    ResultField(one["column_names"][-1]) for one in walk(node["lhs"]) if "column_names" in one
+                ]
+                self._convert(node["expr"], NameScope(scope.tables, parameters, [], scope))
             case "COMPARISON", kind:
                 self._compare([node["left"], node["right"]], _purpose(kind), scope)
             case "BETWEEN", _:
-                self._compare([node["input"], node["lower"], node["upper"]], Purpose.ORDER, scope)
+                self._compare([node["input"], node["lower"], node["upper"]], MacroPurpose.ORDER, scope)
             case _, "COMPARE_IN" | "COMPARE_NOT_IN":
-                self._compare(node["children"], Purpose.EQUALITY, scope)
+                self._compare(node["children"], MacroPurpose.EQUALITY, scope)
             case _, "OPERATOR_IS_NULL" | "OPERATOR_IS_NOT_NULL":
                 self._expression(node["children"][0], scope)
             case _, "ARRAY_EXTRACT" | "ARRAY_SLICE":
@@ -282,7 +288,7 @@ class Rewriter:
                 self._convert(list(node.values()), scope)
         return None
 
-    def _convert(self, part: Any, scope: Scope) -> None:
+    def _convert(self, part: Any, scope: NameScope) -> None:
         """Rewrite the expressions in a part of the tree, and give each its DuckDB type."""
         if isinstance(part, dict) and "class" in part:
             self.operands.convert(part, self._expression(part, scope))
@@ -290,7 +296,7 @@ class Rewriter:
             for one in part:
                 self._convert(one, scope)
 
-    def _compare(self, operands: Sequence[Node], purpose: Purpose, scope: Scope) -> None:
+    def _compare(self, operands: Sequence[Node], purpose: MacroPurpose, scope: NameScope) -> None:
         rows = [one["children"] for one in operands if one.get("function_name") == "row"]
         if len(rows) == len(operands) and len(set(map(len, rows))) == 1:
             for members in zip(*rows, strict=True):
@@ -298,12 +304,12 @@ class Rewriter:
         else:
             self.operands.compare(operands, [self._expression(one, scope) for one in operands], purpose)
 
-    def _choose(self, operands: Sequence[Node], scope: Scope) -> Origin | None:
+    def _choose(self, operands: Sequence[Node], scope: NameScope) -> TextOrigin | None:
         return self.operands.choose(operands, [self._expression(one, scope) for one in operands])
 
-    def _cast(self, node: Node, scope: Scope) -> Origin | None:
+    def _cast(self, node: Node, scope: NameScope) -> TextOrigin | None:
         origin = self._expression(node["child"], scope)
-        if origin and origin.type.family is Family.NUMERIC:  # DuckDB casts its text correctly
+        if origin and origin.type.family is ComparisonFamily.NUMERIC:  # DuckDB casts its text correctly
             if nodes.is_plain_numeric(node, self.operands.statement):
                 nodes.become(node, node["child"])
                 return origin
@@ -311,7 +317,7 @@ class Rewriter:
             self.operands.convert(node["child"], origin)
         return None
 
-    def _subquery(self, node: Node, scope: Scope) -> Origin | None:
+    def _subquery(self, node: Node, scope: NameScope) -> TextOrigin | None:
         query = node["subquery"]["node"]
         outputs = self._query(query, scope)
         if node["subquery_type"] == "ANY":
@@ -325,17 +331,17 @@ class Rewriter:
                 nodes.select_from(query, items)
         return outputs[0].origin if node["subquery_type"] == "SCALAR" and outputs else None
 
-    def _function(self, node: Node, scope: Scope) -> Origin | None:
+    def _function(self, node: Node, scope: NameScope) -> TextOrigin | None:
         name, children = node["function_name"].lower(), node["children"]
         self._clauses(node, name, scope)
         if name in ("min", "max") and len(children) == 1:
             if origin := self._expression(children[0], scope):
                 node["function_name"] = f"arg_{name}"
                 children.append(deepcopy(children[0]))
-                self.operands.compare(children[1:], [origin], Purpose.ORDER)
+                self.operands.compare(children[1:], [origin], MacroPurpose.ORDER)
             return origin
         if _PICKING_BY.fullmatch(name) and len(children) > 1:
-            self._compare(children[1:2], Purpose.ORDER, scope)
+            self._compare(children[1:2], MacroPurpose.ORDER, scope)
             if len(children) == 2:
                 return self._expression(children[0], scope)
             self._convert(children[0], scope)
@@ -344,12 +350,12 @@ class Rewriter:
             return self._choose([children[0], *filter(None, [node.get("default_expr")])], scope)
         if name == "nullif" and len(children) == 2:
             compared = deepcopy(children)
-            self._compare(compared, Purpose.EQUALITY, scope)
+            self._compare(compared, MacroPurpose.EQUALITY, scope)
             if compared != children:
                 nodes.become(node, nodes.null_if(children[0], *compared))
             return self._expression(children[0], scope)
         if name == "count" and node["distinct"]:
-            self._compare(children, Purpose.EQUALITY, scope)
+            self._compare(children, MacroPurpose.EQUALITY, scope)
             return None
         if name == "list_sort" and children and children[0].get("function_name") == "list":  # `list(x ORDER BY x)`
             self._arguments(name, deepcopy(children[0]["children"]), scope)
@@ -357,20 +363,20 @@ class Rewriter:
         families = [origin.type.family for origin in origins]
         for origin in origins if node["distinct"] else ():
             self.operands.group(None if origin.type.has_value else origin)
-        if name in ("~~", "!~~") and Family.CITEXT in families:
+        if name in ("~~", "!~~") and ComparisonFamily.CITEXT in families:
             node["function_name"] += "*"
-        if name == "sum" and families == [Family.INTERVAL]:  # DuckDB cannot sum intervals
+        if name == "sum" and families == [ComparisonFamily.INTERVAL]:  # DuckDB cannot sum intervals
             sums = [node | {"alias": "", "children": [nodes.call(part, *children)]} for part in INTERVAL_PARTS]
             nodes.become(node, nodes.call(INTERVAL_OF_PARTS, *sums))
         return None
 
-    def _clauses(self, node: Node, name: str, scope: Scope) -> None:
+    def _clauses(self, node: Node, name: str, scope: NameScope) -> None:
         """Rewrite FILTER, ORDER BY and OVER of a function."""
         self._convert(
             [node.get(key) for key in ("filter", "filter_expr", "start_expr", "end_expr", "offset_expr")], scope
         )
         for item in node.get("partitions", ()):
-            self._compare([item], Purpose.EQUALITY, scope)
+            self._compare([item], MacroPurpose.EQUALITY, scope)
         has_distances = any(re.fullmatch("EXPR_.*_RANGE", node.get(bound, "")) for bound in ("start", "end"))
         for order in (
             *node.get("orders", ()),
@@ -382,9 +388,9 @@ class Rewriter:
             elif name == "mode" or name.startswith(("quantile", "percentile")):
                 self._arguments(name, [order["expression"]], scope)  # WITHIN GROUP gives them their argument
             else:
-                self._compare([order["expression"]], Purpose.ORDER, scope)
+                self._compare([order["expression"]], MacroPurpose.ORDER, scope)
 
-    def _arguments(self, function: str, arguments: Sequence[Node], scope: Scope) -> list[Origin]:
+    def _arguments(self, function: str, arguments: Sequence[Node], scope: NameScope) -> list[TextOrigin]:
         """Give a function each argument as a value or as text. Return the origins of those that are stored as text."""
         origins = []
         for argument in arguments:
@@ -397,45 +403,45 @@ class Rewriter:
         return origins
 
 
-def _takes_text(function: str, origin: Origin) -> bool:
+def _takes_text(function: str, origin: TextOrigin) -> bool:
     family = origin.type.family
-    if family is Family.CITEXT and _IGNORING_CASE.fullmatch(function):
+    if family is ComparisonFamily.CITEXT and _IGNORING_CASE.fullmatch(function):
         return False
-    if family is Family.JSONB and function == "||":
+    if family is ComparisonFamily.JSONB and function == "||":
         return False
-    if _OF_TEXT.fullmatch(function) or (function in _OF_TEXT_OR_LIST and family is not Family.ARRAY):
+    if _OF_TEXT.fullmatch(function) or (function in _OF_TEXT_OR_LIST and family is not ComparisonFamily.ARRAY):
         return True
     if origin.type.has_value or _ORDERING.fullmatch(function):
         return False
-    return function in _COLLECTING or family not in (Family.ARRAY, Family.OTHER)
+    return function in _COLLECTING or family not in (ComparisonFamily.ARRAY, ComparisonFamily.OTHER)
 
 
-def _purpose(comparison: str) -> Purpose:
-    return Purpose.EQUALITY if comparison in _EQUALITIES else Purpose.ORDER
+def _purpose(comparison: str) -> MacroPurpose:
+    return MacroPurpose.EQUALITY if comparison in _EQUALITIES else MacroPurpose.ORDER
 
 
-def _at(fields: Sequence[Field], number: int) -> Field:
+def _at(fields: Sequence[ResultField], number: int) -> ResultField:
     """Return a column by its position, from 1. Raises BadQuery if it may be stored text but cannot be identified."""
     _require_known(fields[:number], fields)
     return fields[number - 1] if 0 < number <= len(fields) else UNKNOWN
 
 
-def _require_known(counted: Sequence[Field], fields: Sequence[Field]) -> None:
+def _require_known(counted: Sequence[ResultField], fields: Sequence[ResultField]) -> None:
     origin = next((one.origin for one in fields if one.origin), None)
     if origin and any(one is UNKNOWN for one in counted):
         raise refusal(origin, "is stored as text, and its position is not known", "Select the columns by name.")
 
 
-def _named(fields: Sequence[Field], name: str) -> Field | None:
+def _named(fields: Sequence[ResultField], name: str) -> ResultField | None:
     """Return a column by its name. An alias takes precedence."""
     found = [one for one in fields if one.name.lower() == name.lower() and not one.is_merged]
     return next((one for one in found if one.node.get("alias")), found[0] if found else None)
 
 
-def _renamed(fields: Sequence[Field], names: Sequence[str]) -> list[Field]:
+def _renamed(fields: Sequence[ResultField], names: Sequence[str]) -> list[ResultField]:
     _require_known(fields[: len(names)], fields)
     if any(one is UNKNOWN for one in fields[: len(names)]):
-        return [*map(Field, names), UNKNOWN]
+        return [*map(ResultField, names), UNKNOWN]
     return [*(replace(one, name=name) for one, name in zip(fields, names, strict=False)), *fields[len(names) :]]
 
 

@@ -43,7 +43,7 @@ class BadQuery(PermanentError):
 
 
 @dataclass(frozen=True, slots=True)
-class Filter:
+class ColumnFilter:
     """A condition `column operator value` that every result row satisfies. The values are constant expressions.
 
     Several values mean IN, and the operator is then `=`.
@@ -55,12 +55,12 @@ class Filter:
 
 
 @dataclass(frozen=True, slots=True)
-class Need:
+class DatasetNeed:
     """The columns and filters that a query uses on one dataset."""
 
     dataset: str
     columns: tuple[str, ...]
-    filters: tuple[Filter, ...]
+    filters: tuple[ColumnFilter, ...]
     wants_exact: bool
 
 
@@ -98,7 +98,7 @@ def require_data_only(select: Node) -> None:
                 raise BadQuery("query", "SQL", f"{name or 'this expression'} is not allowed in FROM", hint)
 
 
-def find_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) -> list[Need]:
+def find_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) -> list[DatasetNeed]:
     """List what a query needs from each dataset that it names. `select` is the result of `require_select`."""
     tables = [node for node in walk(select) if node.get("type") == "BASE_TABLE"]
     words = set(_words(select))
@@ -108,7 +108,7 @@ def find_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) -> list[Ne
         if named:
             wanted = columns if _wants_all(select, named, columns) else [c for c in columns if c.lower() in words]
             filters = tuple(_filters(select, named[0], columns)) if len(named) == 1 else ()
-            needs.append(Need(dataset, tuple(wanted), filters, EXACT_COLUMN in words))
+            needs.append(DatasetNeed(dataset, tuple(wanted), filters, EXACT_COLUMN in words))
     return needs
 
 
@@ -140,7 +140,7 @@ def _wants_all(select: Node, named: Sequence[Node], columns: Sequence[str]) -> b
     return any(node["column_name_alias"] for node in named)
 
 
-def _filters(select: Node, table: Node, columns: Sequence[str]) -> Iterator[Filter]:
+def _filters(select: Node, table: Node, columns: Sequence[str]) -> Iterator[ColumnFilter]:
     """Yield the filters on a table that occurs once, from the WHERE clause of its own SELECT."""
     home = next(
         (n for n in walk(select) if n.get("type") == "SELECT_NODE" and _can_push_down(n["from_table"], table)), None
@@ -181,7 +181,7 @@ def _conjuncts(condition: Node) -> Iterator[Node]:
         yield condition
 
 
-def _filters_of(condition: Node, column_of: Any) -> Iterator[Filter]:
+def _filters_of(condition: Node, column_of: Any) -> Iterator[ColumnFilter]:
     kind = condition.get("type")
     if kind in _COMPARE:
         operator = _COMPARE[kind]
@@ -196,13 +196,13 @@ def _filters_of(condition: Node, column_of: Any) -> Iterator[Filter]:
     elif kind == "COMPARE_IN":
         column, values = column_of(condition["children"][0]), condition["children"][1:]
         if column and values and all(_is_constant(value) for value in values):
-            yield Filter(column, "=", tuple(values))
+            yield ColumnFilter(column, "=", tuple(values))
 
 
-def _compared(column: str | None, operator: str, value: Node) -> Iterator[Filter]:
+def _compared(column: str | None, operator: str, value: Node) -> Iterator[ColumnFilter]:
     # The pushdown evaluates now() slightly before the query does, which is safe only for a lower bound.
     if column and _is_constant(value, with_now=operator in (">", ">=")):
-        yield Filter(column, operator, (value,))
+        yield ColumnFilter(column, operator, (value,))
 
 
 def _is_constant(node: Node, with_now: bool = False) -> bool:

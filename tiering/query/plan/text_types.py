@@ -12,7 +12,7 @@ WIDE_DIGITS = 19
 """The precision from which DuckDB computes with 128 bits. Results of narrower operands overflow at 18 digits."""
 
 
-class Family(Enum):
+class ComparisonFamily(Enum):
     """How the values of a type are compared."""
 
     NUMERIC = auto()  # as a DECIMAL that is sized from the data; by rank if there is none
@@ -38,22 +38,22 @@ class TextType:
     """
 
     name: str
-    family: Family
+    family: ComparisonFamily
     conversion: str = ""
     is_number: bool = False
 
     @property
     def has_value(self) -> bool:
         """Whether a DuckDB type can hold its values."""
-        return bool(self.conversion) or self.family is Family.NUMERIC
+        return bool(self.conversion) or self.family is ComparisonFamily.NUMERIC
 
     @property
     def has_one_spelling(self) -> bool:
         """Whether two values are equal only if their texts are."""
-        return self.family in (Family.ENUM, Family.ONE_SPELLING, Family.JSON_PART)
+        return self.family in (ComparisonFamily.ENUM, ComparisonFamily.ONE_SPELLING, ComparisonFamily.JSON_PART)
 
 
-JSON_PART = TextType("jsonb", Family.JSON_PART)
+JSON_PART = TextType("jsonb", ComparisonFamily.JSON_PART)
 
 _TEXT = ("text", "varchar", "name", "json", "xml")
 """PostgreSQL compares these as text, or not at all."""
@@ -66,9 +66,9 @@ _CONVERSIONS = {
     "bytea": "unhex(substr(x, 3))",
 }
 _FAMILIES = {
-    "citext": Family.CITEXT,
-    "jsonb": Family.JSONB,
-    **dict.fromkeys(("inet", "cidr", "macaddr", "macaddr8", "bit", "varbit"), Family.ONE_SPELLING),
+    "citext": ComparisonFamily.CITEXT,
+    "jsonb": ComparisonFamily.JSONB,
+    **dict.fromkeys(("inet", "cidr", "macaddr", "macaddr8", "bit", "varbit"), ComparisonFamily.ONE_SPELLING),
 }
 # Source: https://www.postgresql.org/docs/current/arrays.html#ARRAYS-IO
 _ELEMENTS = r"""CASE WHEN regexp_matches(x, '^(\[|\{\{)') THEN error(refusal) ELSE list_transform(
@@ -80,17 +80,17 @@ _ELEMENTS = r"""CASE WHEN regexp_matches(x, '^(\[|\{\{)') THEN error(refusal) EL
 def classify(name: str, short_name: str, is_enum: bool, element: str | None) -> TextType | None:
     """Describe a type by its entry in `pg_type`, and that of an array's elements. Return None if it is plain text."""
     if is_enum:
-        return TextType(name, Family.ENUM)
+        return TextType(name, ComparisonFamily.ENUM)
     if element:
         target = "VARCHAR" if element in _TEXT else _CASTS.get(element)
-        return TextType(name, Family.ARRAY, f"CAST({_ELEMENTS} AS {target}[])" if target else "")
+        return TextType(name, ComparisonFamily.ARRAY, f"CAST({_ELEMENTS} AS {target}[])" if target else "")
     if short_name == "numeric":
-        return TextType(name, Family.NUMERIC, is_number=True)
+        return TextType(name, ComparisonFamily.NUMERIC, is_number=True)
     if short_name == "interval":
-        return TextType(name, Family.INTERVAL, "CAST(replace(x, '+', '') AS INTERVAL)")
+        return TextType(name, ComparisonFamily.INTERVAL, "CAST(replace(x, '+', '') AS INTERVAL)")
     if short_name in _CONVERSIONS:
-        return TextType(name, Family.NATIVE, _CONVERSIONS[short_name], short_name in (*_NUMBERS, "money"))
-    return None if short_name in _TEXT else TextType(name, _FAMILIES.get(short_name, Family.OTHER))
+        return TextType(name, ComparisonFamily.NATIVE, _CONVERSIONS[short_name], short_name in (*_NUMBERS, "money"))
+    return None if short_name in _TEXT else TextType(name, _FAMILIES.get(short_name, ComparisonFamily.OTHER))
 
 
 DIGITS = r"""CASE WHEN regexp_full_match(x, '-?\d+(\.\d+)?')

@@ -18,12 +18,12 @@ from tiering.backup.files.backups import OWN, OWN_FILES, place_of_named, without
 from tiering.backup.files.restore import read_files
 from tiering.backup.interface import move_aside
 from tiering.embedded.processes import inherited_environment
-from tiering.embedded.state import State, env_line, write_private
+from tiering.embedded.state import StackState, env_line, write_private
 from tiering.launch import PROJECT
 from tiering.model.backup import Backup, StoreName
 from tiering.policy.usage import files_named
 from tiering.recovery import baseline
-from tiering.recovery.rebuild.plan import Plan, find_logins, is_of_old_machine
+from tiering.recovery.rebuild.plan import RebuildPlan, find_logins, is_of_old_machine
 from tiering.settings import ENV_FILE, RecoverySettings, read_text
 
 APP_DATA = "TIERING_APP_DATA_DIR"
@@ -34,7 +34,7 @@ LOCAL_PATHS = ("SCRATCH_DIR", "JOURNAL_DIR", "MONITOR_FILE", "REGIONS_DIR", "STA
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class SavedConfiguration:
     """What the backups say about the lost installation.
 
     Attributes:
@@ -64,7 +64,7 @@ def can_create(path: Path) -> bool:
     return not path.is_file() and path.parent.is_dir() and os.access(path.parent, os.W_OK)
 
 
-def read_saved(catalogue: Catalogue, target: datetime | None, cutoff: datetime | None = None) -> Saved:
+def read_saved(catalogue: Catalogue, target: datetime | None, cutoff: datetime | None = None) -> SavedConfiguration:
     """Read the files as of the target. `.env` is the newest one, because applications have the newest passwords.
 
     Without a target, a baseline after `cutoff` is not used.
@@ -98,7 +98,7 @@ def read_saved(catalogue: Catalogue, target: datetime | None, cutoff: datetime |
     if snapshots:
         files |= _read_named(catalogue, files.get(POLICIES, b""), [chosen[0], snapshots[-1]])
     text = env.decode("utf-8-sig")
-    return Saved(files | named, text, _parse(text) | read_variables(ENV_FILE), site)
+    return SavedConfiguration(files | named, text, _parse(text) | read_variables(ENV_FILE), site)
 
 
 def _read_named(catalogue: Catalogue, policy: bytes, snapshots: Sequence[Backup]) -> dict[str, bytes]:
@@ -116,7 +116,7 @@ def _path_of_named(name: str) -> str:
     return os.path.normpath(Path(POLICIES).parent / name)
 
 
-def restore_logins(state: State, saved: Saved, plan: Plan, kit: RecoverySettings) -> None:
+def restore_logins(state: StackState, saved: SavedConfiguration, plan: RebuildPlan, kit: RecoverySettings) -> None:
     """Give a new stack the old passwords, names and backup key, and the old ports where they are free."""
     logins = find_logins(saved.variables)
     secrets = {login.secret_name: login.password for login in logins}
@@ -126,7 +126,7 @@ def restore_logins(state: State, saved: Saved, plan: Plan, kit: RecoverySettings
         state.port(login.port_name, preferred=login.port)
 
 
-def restore_files(saved: Saved) -> list[str]:
+def restore_files(saved: SavedConfiguration) -> list[str]:
     """Write the installation's own files, and return their paths. A different file of that name is moved aside.
 
     An override that equals the shipped file is left out, so that it follows upgrades. A file that the policy names
@@ -159,7 +159,7 @@ def _is_free(path: Path, data: bytes) -> bool:
     return os.access(path.parent, os.W_OK)
 
 
-def restore_env(saved: Saved, plan: Plan, kit: RecoverySettings, given: Collection[str]) -> None:
+def restore_env(saved: SavedConfiguration, plan: RebuildPlan, kit: RecoverySettings, given: Collection[str]) -> None:
     """Write `.env`: the old lines that apply here, and the backup location. The stack adds its URLs afterwards."""
     local = read_text(ENV_FILE) if ENV_FILE.exists() else ""
     present = _parse(local).keys()

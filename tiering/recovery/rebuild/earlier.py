@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from typing_extensions import override
 
-from tiering.backup.catalogue import Catalogue, Listed, began_at
+from tiering.backup.catalogue import Catalogue, ListedBackup, began_at
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.model.backup import LogRange, StoreName
 
@@ -27,7 +27,7 @@ class EarlierCatalogue(Catalogue):
     cutoff: datetime = field(kw_only=True)
 
     @override
-    def listed(self, store: StoreName | None = None, source: str | None = None) -> list[Listed]:
+    def listed(self, store: StoreName | None = None, source: str | None = None) -> list[ListedBackup]:
         return [
             listed
             for listed in super().listed(store, source)

@@ -7,12 +7,12 @@ from datetime import datetime
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, Progress
 from tiering.backup.lake.backups import buckets_of
-from tiering.backup.lake.take import LAKE, Version, inventory
+from tiering.backup.lake.take import LAKE, InventoryVersion, inventory
 from tiering.backup.lake.upload import upload
 from tiering.model import Tier
 from tiering.model.backup import StoreName
 from tiering.policy.spans import due
-from tiering.recovery.rebuild.plan import Plan, Step
+from tiering.recovery.rebuild.plan import RebuildPlan, RebuildStep
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
@@ -27,7 +27,7 @@ def create_buckets(settings: Settings) -> dict[str, S3Objects]:
     return buckets
 
 
-def restore(catalogue: Catalogue, settings: Settings, plan: Plan, step: Step, progress: Progress) -> str:
+def restore(catalogue: Catalogue, settings: Settings, plan: RebuildPlan, step: RebuildStep, progress: Progress) -> str:
     """Upload the objects that existed at the target, and return a summary.
 
     The inventory before the target lacks the objects of its last hour, so those are taken from the next inventory.
@@ -36,7 +36,7 @@ def restore(catalogue: Catalogue, settings: Settings, plan: Plan, step: Step, pr
     backups = catalogue.backups(StoreName.LAKE, step.source)
     until = plan.target or step.at
 
-    def existed(version: Version) -> bool:
+    def existed(version: InventoryVersion) -> bool:
         return datetime.fromisoformat(version.modified_at) <= until
 
     later = [backup for backup in backups if backup.began_at > until][:1]
@@ -47,7 +47,7 @@ def restore(catalogue: Catalogue, settings: Settings, plan: Plan, step: Step, pr
     return "; ".join(texts)
 
 
-def lock_by_policy(stores: Stores, catalogue: Catalogue, plan: Plan, now: datetime) -> int:
+def lock_by_policy(stores: Stores, catalogue: Catalogue, plan: RebuildPlan, now: datetime) -> int:
     """Lock the cold units of datasets with `lock` as a move does, unless their backup recorded their attributes.
 
     Returns:

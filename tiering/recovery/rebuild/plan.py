@@ -40,7 +40,7 @@ _LOGINS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class RebuildStep:
     """The restore of one store.
 
     Attributes:
@@ -60,7 +60,7 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class RebuildPlan:
     """What a rebuild will do. It contains no secret.
 
     Attributes:
@@ -74,7 +74,7 @@ class Plan:
 
     target: datetime | None
     timeline: int | None
-    steps: tuple[Step, ...]
+    steps: tuple[RebuildStep, ...]
     names: Mapping[str, str]
     lost_buckets: tuple[str, ...]
     notes: tuple[str, ...]
@@ -83,7 +83,7 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class Login:
+class ServerLogin:
     """The password and the port of an embedded server, with the names under which a stack records them."""
 
     secret_name: str
@@ -127,13 +127,13 @@ def is_of_old_machine(variable: str) -> bool:
     return bool(_OF_OLD_MACHINE.fullmatch(variable.upper()))
 
 
-def find_logins(variables: Mapping[str, str]) -> list[Login]:
+def find_logins(variables: Mapping[str, str]) -> list[ServerLogin]:
     """Return the logins of embedded servers in the variables of a `.env`. Those of external servers are ignored."""
     logins = []
     for (secret_name, port_name), (pattern, template) in _LOGINS.items():
         text = re.sub(r"{(\w+)}", lambda name: variables.get(name[1], ""), template)
         if found := re.fullmatch(pattern, text, re.ASCII):
-            logins.append(Login(secret_name, port_name, found["password"], int(found["port"])))
+            logins.append(ServerLogin(secret_name, port_name, found["password"], int(found["port"])))
     return logins
 
 
@@ -142,6 +142,6 @@ def as_text(at: datetime) -> str:
     return f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
 
 
-def in_order(steps: Sequence[Step]) -> tuple[Step, ...]:
+def in_order(steps: Sequence[RebuildStep]) -> tuple[RebuildStep, ...]:
     """Sort steps into the order in which they run."""
     return tuple(sorted(steps, key=lambda step: (ORDER.index(step.store), step.source)))

@@ -19,21 +19,21 @@ from tiering.backup import api as backup
 from tiering.backup.catalogue import Progress, open_catalogue
 from tiering.backup.interface import LATEST, RestoreRequest
 from tiering.backup.mongo.restore import reach_of
-from tiering.backup.postgres.wal.stream import Receiver
+from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.primary import confirm_primary
 from tiering.backup.sources import sources_of
 from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services, restored
 from tiering.embedded.needs import OPTIONAL_SERVICES
 from tiering.embedded.stack import Report
-from tiering.embedded.state import State
+from tiering.embedded.state import StackState
 from tiering.lifecycle import marks
 from tiering.model.backup import BackupKind, StoreName
 from tiering.model.reconcile import Reconciled
 from tiering.model.text import plural
 from tiering.recovery import live
 from tiering.recovery.rebuild import configuration, lake
-from tiering.recovery.rebuild.plan import Plan, Step, as_text
-from tiering.recovery.rebuild.survey import Machine, make_plan, require_empty
+from tiering.recovery.rebuild.plan import RebuildPlan, RebuildStep, as_text
+from tiering.recovery.rebuild.survey import RebuildMachine, make_plan, require_empty
 from tiering.settings import ENV_FILE, Settings, load_recovery_settings, load_settings
 from tiering.stores.postgres.restored import mark_as_replacement
 
@@ -45,7 +45,7 @@ LEASE_POLL_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Rebuilt:
+class RebuildResult:
     """The result of a rebuild.
 
     Attributes:
@@ -55,7 +55,7 @@ class Rebuilt:
         problems: what failed without stopping the rebuild.
     """
 
-    plan: Plan
+    plan: RebuildPlan
     details: dict[str, str]
     reconciled: Reconciled
     backups: dict[str, str]
@@ -64,10 +64,10 @@ class Rebuilt:
 
 
 @dataclass
-class _Journal:
+class _RebuildJournal:
     """The progress of a rebuild, which is saved in the stack's directory after every step."""
 
-    plan: Plan
+    plan: RebuildPlan
     details: dict[str, str] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
     is_restored: bool = False
@@ -75,29 +75,29 @@ class _Journal:
     backups: dict[str, str] = field(default_factory=dict)
 
     def save(self, directory: Path) -> None:
-        restored.write_journal(directory, TypeAdapter(_Journal).dump_python(self, mode="json"))
+        restored.write_journal(directory, TypeAdapter(_RebuildJournal).dump_python(self, mode="json"))
 
     @classmethod
-    def load(cls, directory: Path) -> _Journal | None:
+    def load(cls, directory: Path) -> _RebuildJournal | None:
         saved = restored.read_journal(directory)
-        return None if saved is None else TypeAdapter(_Journal).validate_python(saved)
+        return None if saved is None else TypeAdapter(_RebuildJournal).validate_python(saved)
 
 
-def open_machine(directory: Path, report: Report, timeline: int | None = None, cluster: str = "") -> Machine:
+def open_machine(directory: Path, report: Report, timeline: int | None = None, cluster: str = "") -> RebuildMachine:
     """Read the recovery kit from the settings; raise SettingsError if it is incomplete."""
     kit = load_recovery_settings()
     given = find_given_services(directory)
-    return Machine(directory.resolve(), kit, open_catalogue(kit), given, report, timeline, cluster)
+    return RebuildMachine(directory.resolve(), kit, open_catalogue(kit), given, report, timeline, cluster)
 
 
-def plan_rebuild(machine: Machine, target: datetime | None) -> Plan:
+def plan_rebuild(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
     """Return the plan of the interrupted rebuild in the directory, or else a new one. Raises as `make_plan`.
 
     Raises:
         AlreadyExists: the directory has an installation.
         BadArgument: the interrupted rebuild has restored data to another target.
     """
-    journal = _Journal.load(machine.directory)
+    journal = _RebuildJournal.load(machine.directory)
     if journal is None:
         require_empty(machine.directory, machine.given)
     elif _is_same_request(journal.plan, machine, target):
@@ -111,28 +111,32 @@ def plan_rebuild(machine: Machine, target: datetime | None) -> Plan:
     return make_plan(machine, target)
 
 
-def _is_same_request(plan: Plan, machine: Machine, target: datetime | None) -> bool:
+def _is_same_request(plan: RebuildPlan, machine: RebuildMachine, target: datetime | None) -> bool:
     is_same_cluster = not plan.cluster or machine.cluster in ("", plan.cluster)
     return is_same_cluster and (plan.target, plan.timeline) == (target, machine.timeline)
 
 
 def rebuild(
-    machine: Machine, plan: Plan, actor: str, erase_again: live.EraseAgain, start: Callable[[], object] | None
-) -> Rebuilt:
+    machine: RebuildMachine,
+    plan: RebuildPlan,
+    actor: str,
+    erase_again: live.EraseAgain,
+    start: Callable[[], object] | None,
+) -> RebuildResult:
     """Run a plan, or what an interrupted run has left of it. After an error, the servers are left running.
 
     `start` starts the platform. It is called last, so no scheduled or overdue flow runs before the reconcile.
     """
     machine = replace(machine, cluster=plan.cluster, cutoff=plan.cutoff)
     machine.directory.mkdir(parents=True, exist_ok=True)
-    with State(machine.directory).locked("rebuild.lock"):
-        journal = _Journal.load(machine.directory)
+    with StackState(machine.directory).locked("rebuild.lock"):
+        journal = _RebuildJournal.load(machine.directory)
         if journal is None:
             require_empty(machine.directory, machine.given)  # another rebuild may have finished meanwhile
         if journal is None or journal.plan != plan:
-            journal = _Journal(plan)
+            journal = _RebuildJournal(plan)
         journal.save(machine.directory)
-        run = _Run(machine, _open_stack(machine), journal)
+        run = _RebuildRun(machine, _open_stack(machine), journal)
         settings = run.restore()
         reconciled = journal.reconciled or run.reconcile(settings, actor, erase_again)
         with run.archiving(settings):
@@ -141,19 +145,21 @@ def rebuild(
             start()
         if not run.problems:
             restored.finish_journal(machine.directory)
-    return Rebuilt(plan, journal.details, reconciled, journal.backups, tuple(journal.warnings), tuple(run.problems))
+    return RebuildResult(
+        plan, journal.details, reconciled, journal.backups, tuple(journal.warnings), tuple(run.problems)
+    )
 
 
-def _open_stack(machine: Machine, unused: set[str] | None = None) -> Stack:
+def _open_stack(machine: RebuildMachine, unused: set[str] | None = None) -> Stack:
     services = [name for name in SERVICES if name not in machine.given]
     return Stack(machine.directory, services, machine.report, unused=unused)
 
 
 @dataclass
-class _Run:
-    machine: Machine
+class _RebuildRun:
+    machine: RebuildMachine
     stack: Stack
-    journal: _Journal
+    journal: _RebuildJournal
     problems: list[str] = field(default_factory=list)
 
     def restore(self) -> Settings:
@@ -188,7 +194,7 @@ class _Run:
         for step in (step for step in plan.steps if step.store is StoreName.CONFIGURATION):
             self._record(step, ", ".join([*files, *([str(ENV_FILE)] if saved.env else [])]))
 
-    def _restore_postgres(self, step: Step) -> None:
+    def _restore_postgres(self, step: RebuildStep) -> None:
         report, backups = self.machine.report, self.machine.backups(step.store)
         report(step.name, f"restoring to {as_text(step.at)}")
         with restored.new_postgres(self.stack) as data:
@@ -198,7 +204,7 @@ class _Run:
             self._record(step, live.without_start_hint(text))
         report(step.name, f"restored {self.journal.details[step.name]}")
 
-    def _restore(self, step: Step, settings: Settings) -> str:
+    def _restore(self, step: RebuildStep, settings: Settings) -> str:
         backups = self.machine.backups(step.store, step.source)
         match step.store:
             case StoreName.LAKE:
@@ -225,12 +231,12 @@ class _Run:
             self.journal.warnings.append(f"{step.name} is not at its latest point, because {exc.cause}: it has {text}")
             return text
 
-    def _request(self, step: Step, into: str) -> RestoreRequest:
+    def _request(self, step: RebuildStep, into: str) -> RestoreRequest:
         """Overwriting is approved: the plan found the destination empty, so its data is from an interrupted run."""
         to = LATEST if self.journal.plan.target is None else step.at.isoformat()
         return RestoreRequest(to, into, datetime.now(UTC), is_approved=True, progress=self._progress(step.name))
 
-    def _record(self, step: Step, text: str) -> None:
+    def _record(self, step: RebuildStep, text: str) -> None:
         self.journal.details[step.name] = text
         self.journal.save(self.machine.directory)
 
@@ -249,7 +255,7 @@ class _Run:
     def archiving(self, settings: Settings) -> Iterator[None]:
         """Archive the WAL during the block, so that the new timeline is in the archive from its start."""
         stop = threading.Event()
-        receiver = Receiver(self.machine.catalogue, settings.hot_pg_url, "main", report=log.info)
+        receiver = WalReceiver(self.machine.catalogue, settings.hot_pg_url, "main", report=log.info)
         with ThreadPoolExecutor(1, "wal") as pool:
             running = pool.submit(receiver.run, stop)
             try:

@@ -27,12 +27,20 @@ from tiering.embedded.postgres import USER
 from tiering.embedded.processes import inherited_environment
 from tiering.embedded.programs import choose_program
 from tiering.embedded.stack import REGIONS, SERVICES, Report
-from tiering.embedded.state import State
+from tiering.embedded.state import StackState
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.policy.usage import MONGODB, stores_named
 from tiering.recovery.rebuild import configuration
 from tiering.recovery.rebuild.earlier import EarlierCatalogue, find_cutoff
-from tiering.recovery.rebuild.plan import Plan, Step, as_text, choose_point, current_sources, find_logins, in_order
+from tiering.recovery.rebuild.plan import (
+    RebuildPlan,
+    RebuildStep,
+    as_text,
+    choose_point,
+    current_sources,
+    find_logins,
+    in_order,
+)
 from tiering.settings import ENV_FILE, RecoverySettings, load_url
 from tiering.stores.mongo.server.connection import places_of
 
@@ -46,7 +54,7 @@ _OWN_SERVERS = "Restore onto your own servers with `tiering recover` (docs/runbo
 
 
 @dataclass(frozen=True)
-class Machine:
+class RebuildMachine:
     """Where a rebuild runs. The installation's directory is the working directory.
 
     Attributes:
@@ -54,7 +62,7 @@ class Machine:
         kit: the backup location and key.
         given: the external services, whose URLs are set in the environment.
         timeline: the PostgreSQL timeline to follow; by default the one that the primary was on at the target.
-        cluster, cutoff: as in `Plan`.
+        cluster, cutoff: as in `RebuildPlan`.
     """
 
     directory: Path
@@ -101,7 +109,7 @@ def require_empty(directory: Path, given: Collection[str]) -> None:
         raise errors.AlreadyExists("rebuild with", str(ENV_FILE.absolute()), cause, hint)
 
 
-def make_plan(machine: Machine, target: datetime | None) -> Plan:
+def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
     """Choose each store's recovery point and destination. PostgreSQL's programs are installed to read the WAL.
 
     Raises:
@@ -134,7 +142,9 @@ def make_plan(machine: Machine, target: datetime | None) -> Plan:
         if at is None:
             notes.append(f"{store} is not restored: its oldest backup is later than the target")
         else:
-            steps.append(Step(store, source, at, _destination(machine, backups, sources[store], saved.variables)))
+            steps.append(
+                RebuildStep(store, source, at, _destination(machine, backups, sources[store], saved.variables))
+            )
     expected = [StoreName.LAKE, *([StoreName.MONGODB] if _may_use_mongodb(saved) else [])]
     notes += [f"{store} has no backup" for store in expected if not sources[store]]
     if not find_logins(saved.variables):
@@ -143,10 +153,12 @@ def make_plan(machine: Machine, target: datetime | None) -> Plan:
     lost = _lost_buckets(machine, names, steps)
     kept = [names[f"{role}_bucket"] for role in ("lake", "files") if role not in lost]
     notes += [f"the bucket {bucket} has survived, and is used as it is" for bucket in kept]
-    return Plan(target, machine.timeline, in_order(steps), names, lost, tuple(notes), machine.cluster, machine.cutoff)
+    return RebuildPlan(
+        target, machine.timeline, in_order(steps), names, lost, tuple(notes), machine.cluster, machine.cutoff
+    )
 
 
-def _may_use_mongodb(saved: configuration.Saved) -> bool:
+def _may_use_mongodb(saved: configuration.SavedConfiguration) -> bool:
     with suppress(KeyError, UnicodeDecodeError, errors.PolicyError):
         return MONGODB in stores_named(saved.files[configuration.POLICIES].decode("utf-8-sig"), configuration.POLICIES)
     return True
@@ -157,7 +169,7 @@ def _newest_ids(catalogue: Catalogue, store: StoreName) -> dict[str, str]:
     return {source: backup_id for backup_id, source in ids if source != PLATFORM}
 
 
-def _choose_postgres(machine: Machine, target: datetime | None) -> Machine:
+def _choose_postgres(machine: RebuildMachine, target: datetime | None) -> RebuildMachine:
     """Choose the cluster to restore, and check that the embedded server can run it."""
     sources = current_sources(_newest_ids(machine.catalogue, StoreName.POSTGRESQL))
     if not sources:
@@ -166,7 +178,7 @@ def _choose_postgres(machine: Machine, target: datetime | None) -> Machine:
     if sources != ["main"]:
         cause = "the backups are of two servers, and the embedded stack has one"
         raise errors.Unsupported("rebuild", "PostgreSQL", cause, _OWN_SERVERS)
-    state = State(machine.directory)  # the other programs are downloaded once it is known that they are needed
+    state = StackState(machine.directory)  # the other programs are downloaded once it is known that they are needed
     program = choose_program(state, "postgres", machine.report, may_download=True, unused=OPTIONAL_SERVICES)
     backups = machine.backups(StoreName.POSTGRESQL)
     cluster = backups.choose_cluster(target)
@@ -181,7 +193,7 @@ def _choose_postgres(machine: Machine, target: datetime | None) -> Machine:
     return machine
 
 
-def _require_abandoned(machine: Machine) -> None:
+def _require_abandoned(machine: RebuildMachine) -> None:
     """Refuse a backup location that an installation still archives to: the two histories would compete."""
 
     def reach() -> tuple[datetime, str] | None:
@@ -197,7 +209,7 @@ def _require_abandoned(machine: Machine) -> None:
             raise errors.HeldError("rebuild from", "the backup location", "a server is still archiving its WAL", hint)
 
 
-def _destination(machine: Machine, backups: StoreBackups, sources: list[str], old: Mapping[str, str]) -> str:
+def _destination(machine: RebuildMachine, backups: StoreBackups, sources: list[str], old: Mapping[str, str]) -> str:
     match backups.store:
         case StoreName.CONFIGURATION:
             return str(Path.cwd())
@@ -241,7 +253,7 @@ def _app_data_dir(backups: StoreBackups, old: Mapping[str, str]) -> Path:
     raise errors.HeldError("rebuild", str(DEFAULT_APP_DATA), "it is not an empty, writable directory", hint)
 
 
-def _names(machine: Machine, saved: configuration.Saved, *, has_lake: bool) -> dict[str, str]:
+def _names(machine: RebuildMachine, saved: configuration.SavedConfiguration, *, has_lake: bool) -> dict[str, str]:
     """Find the names of the databases and buckets. The ledger refers to objects by their bucket's name."""
     names = {"lake_bucket": "tiering-lake", "files_bucket": "tiering-files"}
     for key in ("hot_pg", "warm_pg", "hot_mongo", "warm_mongo"):
@@ -259,7 +271,7 @@ def _names(machine: Machine, saved: configuration.Saved, *, has_lake: bool) -> d
     return names
 
 
-def _lost_buckets(machine: Machine, names: Mapping[str, str], steps: list[Step]) -> tuple[str, ...]:
+def _lost_buckets(machine: RebuildMachine, names: Mapping[str, str], steps: list[RebuildStep]) -> tuple[str, ...]:
     roles = ("lake", "files")
     if "s3" not in machine.given or all(step.store is not StoreName.LAKE for step in steps):
         return roles

@@ -18,7 +18,7 @@ from tiering.lifecycle.work import retrying
 from tiering.model import Dataset, Form
 from tiering.model.reconcile import Loss, Reconciled, Repair
 from tiering.recovery.reconcile import documents, iceberg, lake, tables, untiered
-from tiering.recovery.reconcile.run import Run
+from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.recovery.stores import ledger
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
@@ -140,8 +140,8 @@ def _repair(
     datasets = _datasets(stores)
     for done, dataset in enumerate(datasets, start=1):
         require_definition(stores, dataset)
-        run = Run(stores, dataset, now, actor, found, dry_run, accept_loss, repairs, losses)
-        objects = lake.Objects(run)
+        run = ReconcileRun(stores, dataset, now, actor, found, dry_run, accept_loss, repairs, losses)
+        objects = lake.DatasetObjects(run)
         untiered.repair(run, objects)
         (documents if dataset.form is Form.DOCUMENTS else tables).repair(run, objects)
         objects.finish()

@@ -13,7 +13,7 @@ from datetime import datetime
 
 from tiering.lifecycle import readable
 from tiering.lifecycle.documents import collections, places, rehydrate, trash
-from tiering.lifecycle.documents.places import Place
+from tiering.lifecycle.documents.places import DatasetCollection
 from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.plan.marks import HOT_MONGO, WARM_MONGO
 from tiering.lifecycle.plan.undo import has_deleted_rows
@@ -23,8 +23,8 @@ from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST, unit_of
 from tiering.recovery.plan.reconcile import LakeObject
 from tiering.recovery.reconcile import missing
-from tiering.recovery.reconcile.lake import Objects
-from tiering.recovery.reconcile.run import Run
+from tiering.recovery.reconcile.lake import DatasetObjects
+from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.recovery.stores import ledger
 from tiering.stores.bson.batches import RawBatch, ids
 from tiering.stores.ledger.records import UnitRecord
@@ -33,7 +33,7 @@ from tiering.stores.warm.rehydrate import list_copies
 
 
 @dataclass(frozen=True, slots=True)
-class Trashed:
+class TrashedDocuments:
     """A unit's documents in a trash collection.
 
     Attributes:
@@ -41,7 +41,7 @@ class Trashed:
         origin: "hot" or "warm" for documents that a move took from there; empty for versions that it replaced.
     """
 
-    place: Place
+    place: DatasetCollection
     unit: Unit
     move_id: int
     origin: str
@@ -59,7 +59,7 @@ class Trashed:
         yield from self.place.read(self.unit)
 
 
-def repair(run: Run, objects: Objects) -> None:
+def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
     """Repair the dataset's units."""
     if run.found and not run.dry_run:
         install_dataset(run.stores, run.dataset)
@@ -70,7 +70,7 @@ def repair(run: Run, objects: Objects) -> None:
     _repeat_undos(run, trashed)
     for begin in sorted({*in_warm, *trashed, *run.units, *unsettled}):
         if run.found or begin not in run.moving:
-            unit = _Unit(run, objects, begin, trashed.get(begin, []), in_warm[begin])
+            unit = _UnitRepair(run, objects, begin, trashed.get(begin, []), in_warm[begin])
             unit.repair(has_objects=begin in unsettled)
             in_warm[begin] = unit.in_warm
     cold = sum(r.row_count for r in run.units.values() if r.tier is Tier.COLD and not objects.is_missing(r))
@@ -81,7 +81,7 @@ def repair(run: Run, objects: Objects) -> None:
     run.correct_trash("documents", (there | _keep_deleted(run)).__contains__, kept)
 
 
-def _keep_deleted(run: Run) -> set[str]:
+def _keep_deleted(run: ReconcileRun) -> set[str]:
     """Return the known trash of deletes that exists, and hand the unknown to the sweep. None of it is taken back."""
     name = run.dataset.name
     there = {f"hot:{one}" for one in run.stores.hot_documents.collections() if trash.is_trash(one, name)}
@@ -94,7 +94,7 @@ def _keep_deleted(run: Run) -> set[str]:
     return known
 
 
-def _repeat_undos(run: Run, trashed: dict[datetime, list[Trashed]]) -> None:
+def _repeat_undos(run: ReconcileRun, trashed: dict[datetime, list[TrashedDocuments]]) -> None:
     """Give the documents of undone moves back to the hot collection again, if it has gone back to before the undo."""
     hot, undone = places.hot(run.stores, run.dataset), run.undone_sources(HOT_MONGO)
     for one in (one for some in trashed.values() for one in some if one.location in undone):
@@ -103,42 +103,46 @@ def _repeat_undos(run: Run, trashed: dict[datetime, list[Trashed]]) -> None:
                 hot.documents.insert_missing(hot.collection, batch)
 
 
-def _forget_read_copies(run: Run) -> None:
+def _forget_read_copies(run: ReconcileRun) -> None:
     """Forget the rehydrated copies, which MongoDB may have in another state or not at all."""
     with run.transaction() as connection:
         for copy in list_copies(connection, run.dataset.name):
             rehydrate.forget(run.stores, connection, run.dataset, copy.unit.begin)
 
 
-def _units_in(run: Run, place: Place) -> set[Unit]:
+def _units_in(run: ReconcileRun, place: DatasetCollection) -> set[Unit]:
     """Find the units of a trash collection's documents in one scan, because it has no index."""
     hours = place.documents.count_by_hour(place.collection, place.time_field, EARLIEST, LATEST)
     return {Unit(run.dataset.name, *unit_of(hour, run.dataset.unit)) for hour in hours}
 
 
-def _list_trash(run: Run) -> dict[datetime, list[Trashed]]:
+def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
     """List each unit's trashed documents, the latest first."""
     stores, name = run.stores, run.dataset.name
     servers = {stores.hot_documents.url.get_secret_value(): ("hot", stores.hot_documents)}
     servers[stores.warm_documents.url.get_secret_value()] = ("warm", stores.warm_documents)
-    found: dict[datetime, list[Trashed]] = defaultdict(list)
+    found: dict[datetime, list[TrashedDocuments]] = defaultdict(list)
     for side, server in servers.values():
         of_moves = (one for one in server.collections() if trash.is_trash(one, name) and not has_deleted_rows(one))
         for collection in of_moves:
-            place = Place(server, collection, time_field(run.dataset))
+            place = DatasetCollection(server, collection, time_field(run.dataset))
             number, _, origin = collection.removeprefix(f"trash_{name}_").partition("_")
             for unit in _units_in(run, place):
                 sides = [origin] if origin else [side, "hot"]
                 names = [trash.trash_location(place, one, unit if origin else None) for one in sides]
                 known = [location for location in names if ("documents", location) in run.trashed]
-                found[unit.begin].append(Trashed(place, unit, int(number), origin, (known or names)[0], not known))
+                found[unit.begin].append(
+                    TrashedDocuments(place, unit, int(number), origin, (known or names)[0], not known)
+                )
     return {begin: sorted(some, key=lambda one: one.rank, reverse=True) for begin, some in found.items()}
 
 
-class _Unit:
+class _UnitRepair:
     """The repair of one unit."""
 
-    def __init__(self, run: Run, objects: Objects, begin: datetime, trashed: list[Trashed], in_warm: int) -> None:
+    def __init__(
+        self, run: ReconcileRun, objects: DatasetObjects, begin: datetime, trashed: list[TrashedDocuments], in_warm: int
+    ) -> None:
         self.run, self.objects, self.trashed, self.in_warm = run, objects, trashed, in_warm
         self.hot, self.warm = places.hot(run.stores, run.dataset), places.warm(run.stores, run.dataset)
         record = run.units.get(begin)

@@ -23,7 +23,7 @@ from tiering.lifecycle.work import compared_columns
 from tiering.model import Column, Form, LakeColumn, StorageClass, Tier, Unit
 from tiering.recovery.plan.columns import columns_from_footers
 from tiering.recovery.plan.reconcile import LakeObject, is_named_after, renumbered
-from tiering.recovery.reconcile.run import Run
+from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.arrow.times import times_of
 from tiering.stores.arrow.types import columns_in, fields_in
 from tiering.stores.bson.columns import document_columns
@@ -45,7 +45,7 @@ def as_record(one: LakeObject) -> UnitRecord:
     return UnitRecord(one.unit, Tier.COLD, one.location, False, one.row_count, one.size_bytes, storage_class=kind)
 
 
-def describe(run: Run, one: LakeObject) -> LakeObject | None:
+def describe(run: ReconcileRun, one: LakeObject) -> LakeObject | None:
     """Complete an object from its footer; None if it is unreadable. One in deep archive is returned as it is."""
     try:
         with run.stores.objects.open(run.stores.key(one.location)) as file:
@@ -63,7 +63,7 @@ def describe(run: Run, one: LakeObject) -> LakeObject | None:
     return replace(one, unit=about.unit, move_id=about.move_id, row_count=row_count, columns=about.columns)
 
 
-def verify(run: Run, one: LakeObject) -> UnitRecord | None:
+def verify(run: ReconcileRun, one: LakeObject) -> UnitRecord | None:
     """Read an object whole, and return its record with hash and fingerprint; None if it is damaged.
 
     Raises:
@@ -86,7 +86,7 @@ def verify(run: Run, one: LakeObject) -> UnitRecord | None:
     return replace(as_record(one), row_count=fingerprint.row_count, fingerprint=fingerprint, sha256=sha256)
 
 
-def extract(run: Run, compacted: CompactedFile, unit: Unit) -> LakeObject | None:
+def extract(run: ReconcileRun, compacted: CompactedFile, unit: Unit) -> LakeObject | None:
     """Write a unit's object again from the compacted file that has its rows; None if that is unreadable."""
     stores, dataset = run.stores, run.dataset
     whole = UnitRecord(unit, Tier.COLD, compacted.location, False, 0, compacted.size_bytes, sha256=compacted.sha256)
@@ -112,7 +112,7 @@ def extract(run: Run, compacted: CompactedFile, unit: Unit) -> LakeObject | None
     return None
 
 
-def seed_columns(run: Run, objects: Sequence[LakeObject]) -> None:
+def seed_columns(run: ReconcileRun, objects: Sequence[LakeObject]) -> None:
     """Give a new ledger the field ids of a table's files, in place of those that its installation has counted out.
 
     Raises:
@@ -135,13 +135,13 @@ def seed_columns(run: Run, objects: Sequence[LakeObject]) -> None:
             audit(connection, run.actor, "columns", dataset.name, None, {"field_ids": field_ids, "problems": []})
 
 
-def _stored(run: Run) -> tuple[Column, ...]:
+def _stored(run: ReconcileRun) -> tuple[Column, ...]:
     if run.dataset.form is Form.DOCUMENTS:
         return document_columns(run.dataset)
     return record_layout(run.stores, run.dataset, run.actor).stored
 
 
-def _columns(run: Run, one: LakeObject, file: IO[bytes]) -> tuple[Column, ...]:
+def _columns(run: ReconcileRun, one: LakeObject, file: IO[bytes]) -> tuple[Column, ...]:
     """Return the stored columns. One that only the object has is recorded as dropped, to reserve its id."""
     stored = _stored(run)
     if run.dataset.form is Form.DOCUMENTS:

@@ -14,15 +14,15 @@ from tiering.lifecycle.lake_file import ensure_table
 from tiering.lifecycle.readable import is_out_of_lake
 from tiering.model import Form, Tier
 from tiering.model.text import plural
-from tiering.recovery.reconcile.lake import Objects
-from tiering.recovery.reconcile.run import Run
+from tiering.recovery.reconcile.lake import DatasetObjects
+from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.recovery.stores import ledger
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.lake.compact import forget_compacted, list_compacted, lock_publisher
 from tiering.stores.lake.file import LakeFile
 
 
-def repair(run: Run, objects: Objects) -> None:
+def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
     """Publish and withdraw files in one commit. A lost unit's file stays listed, so that other engines fail on it."""
     stores, name = run.stores, run.dataset.name
     cold = {r.location: r for r in run.units.values() if r.tier is Tier.COLD and not is_out_of_lake(r)}
@@ -58,7 +58,7 @@ def repair(run: Run, objects: Objects) -> None:
             forget_compacted(connection, one)
 
 
-def _published(run: Run) -> set[str] | None:
+def _published(run: ReconcileRun) -> set[str] | None:
     """Return the table's files; None if metadata that a reader or the sweep needs is missing."""
     stores, name = run.stores, run.dataset.name
     if not stores.lake.exists(name):

@@ -25,7 +25,7 @@ from tiering.recovery.plan.reconcile import (
     unit_of_key,
 )
 from tiering.recovery.reconcile import files
-from tiering.recovery.reconcile.run import Run
+from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.recovery.stores import ledger
 from tiering.stores.lake.compact import CompactedFile, list_compacted
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects
@@ -36,7 +36,7 @@ SAMPLE_OBJECTS, SAMPLE_BYTES = 32, 32 << 20
 """How much of a dataset is read in search of damage. A failover waits for this; the scrub reads the rest."""
 
 
-class Objects:
+class DatasetObjects:
     """A dataset's objects in the bucket. Footers are read only for the units that need a repair.
 
     Attributes:
@@ -44,7 +44,7 @@ class Objects:
         assumed: the listed objects that cannot be read, because this is a dry run and has not restored them.
     """
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: ReconcileRun) -> None:
         self._run, stores, name = run, run.stores, run.dataset.name
         with stores.warm.transaction("list objects of", name, read_only=True) as connection:
             self._targets = ledger.committed_targets(connection, name)

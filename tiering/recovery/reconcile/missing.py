@@ -9,8 +9,8 @@ from tiering import errors
 from tiering.lifecycle import marks
 from tiering.lifecycle.undo import return_to_superseded
 from tiering.model.text import plural
-from tiering.recovery.reconcile.lake import Objects
-from tiering.recovery.reconcile.run import Run
+from tiering.recovery.reconcile.lake import DatasetObjects
+from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.ledger.records import UnitRecord
 
 log = logging.getLogger(__name__)
@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 REMEDY = "Restore the object and reconcile again, or continue without these rows by --accept-loss"
 
 
-def return_to_trash(run: Run, record: UnitRecord) -> bool:
+def return_to_trash(run: ReconcileRun, record: UnitRecord) -> bool:
     """Put a unit back on its superseded copies, and report the rows that those lack. False if there are none."""
     unit = record.unit
     if run.dry_run:
@@ -45,7 +45,9 @@ def return_to_trash(run: Run, record: UnitRecord) -> bool:
     return True
 
 
-def give_up(run: Run, objects: Objects, record: UnitRecord, found: int, without_object: Callable[[], None]) -> None:
+def give_up(
+    run: ReconcileRun, objects: DatasetObjects, record: UnitRecord, found: int, without_object: Callable[[], None]
+) -> None:
     """Continue a unit with what is left, if that is everything or the loss is accepted; otherwise only report it.
 
     Args:
@@ -73,7 +75,7 @@ def give_up(run: Run, objects: Objects, record: UnitRecord, found: int, without_
         without_object()
 
 
-def count_unrecorded_loss(run: Run, origin: str, found: int) -> None:
+def count_unrecorded_loss(run: ReconcileRun, origin: str, found: int) -> None:
     """Report the rows that moves unknown to the ledger have taken from the hot tier, and that no store has now.
 
     Only the high-water mark in `origin`, the store that the rows were written to, still knows how many there were.

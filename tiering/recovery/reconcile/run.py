@@ -1,4 +1,4 @@
-"""`Run`, the context of one dataset's repairs, and the changes to the ledger that they share."""
+"""`ReconcileRun`, the context of one dataset's repairs, and the changes to the ledger that they share."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.documents import rehydrate
 from tiering.lifecycle.marks import Divergence
-from tiering.lifecycle.plan.marks import Kind
+from tiering.lifecycle.plan.marks import DivergenceKind
 from tiering.lifecycle.undo import UNUSUAL_KEEP
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.model.reconcile import Loss, Repair
@@ -33,7 +33,7 @@ LOSS, GIVEN_BACK = "reconcile-loss", "reconcile-rows"
 
 
 @dataclass
-class Run:
+class ReconcileRun:
     """One dataset's reconciliation.
 
     Attributes:
@@ -70,18 +70,18 @@ class Run:
 
     def is_ahead(self, store: str) -> bool:
         """Return whether a store has seen changes that the ledger does not have."""
-        return any(one.store == store and one.kind is Kind.AHEAD for one in self.found)
+        return any(one.store == store and one.kind is DivergenceKind.AHEAD for one in self.found)
 
     def is_behind(self, store: str | None = None) -> bool:
         """Return whether a store, or any store, lacks changes that the ledger has."""
-        return any(store in (None, one.store) and one.kind is Kind.BEHIND for one in self.found)
+        return any(store in (None, one.store) and one.kind is DivergenceKind.BEHIND for one in self.found)
 
     def was_hot(self, store: str, unit: Unit) -> bool:
         """Return whether a store has gone back to a time at which the unit had not left the hot tier."""
         ends = [
             (one.horizons or {}).get(self.dataset.name)
             for one in self.found
-            if one.store == store and one.kind is Kind.BEHIND
+            if one.store == store and one.kind is DivergenceKind.BEHIND
         ]
         return any(end is None or end <= unit.begin for end in ends)
 

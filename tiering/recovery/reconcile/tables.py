@@ -23,8 +23,8 @@ from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, LATEST, unit_of
 from tiering.recovery.plan.reconcile import parse_hot_trash
 from tiering.recovery.reconcile import files, missing
-from tiering.recovery.reconcile.lake import Objects
-from tiering.recovery.reconcile.run import GIVEN_BACK, LOCK_WAIT_MS, Run
+from tiering.recovery.reconcile.lake import DatasetObjects
+from tiering.recovery.reconcile.run import GIVEN_BACK, LOCK_WAIT_MS, ReconcileRun
 from tiering.recovery.stores import ledger
 from tiering.stores.ledger.units import audit
 from tiering.stores.postgres import partitions as tables
@@ -38,7 +38,7 @@ CLOCK_SKEW = timedelta(seconds=1)
 """S3 reports times in whole seconds."""
 
 
-def repair(run: Run, objects: Objects) -> None:
+def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
     """Repair the dataset's units."""
     retired = _retired_tables(run)
     unsettled = objects.unsettled()
@@ -73,7 +73,7 @@ def repair(run: Run, objects: Objects) -> None:
         follow_ledger(run.stores, run.dataset, has_unseen_rows=bool(unsettled) or not run.stores.is_one_database)
 
 
-def _separate(run: Run) -> None:
+def _separate(run: ReconcileRun) -> None:
     """Turn the partitions and units that overlap an older unit into late rows, which a merge gives to that unit.
 
     Earlier releases created them on the UTC grid, for late rows of units that have other bounds. One that is under a
@@ -107,7 +107,7 @@ def _separate(run: Run) -> None:
             run.replace(record.unit, None, "its rows became late rows, because it overlapped an older unit")
 
 
-def _repair_cold(run: Run, objects: Objects, begin: datetime) -> None:
+def _repair_cold(run: ReconcileRun, objects: DatasetObjects, begin: datetime) -> None:
     """Repair a unit that has a missing or an unknown object."""
     record = run.units.get(begin)
     if record is None or not objects.is_missing(record):
@@ -124,7 +124,7 @@ def _repair_cold(run: Run, objects: Objects, begin: datetime) -> None:
         missing.give_up(run, objects, record, found, lambda: run.replace(record.unit, None, "is hot again"))
 
 
-def _is_unknown_to_database(run: Run, objects: Objects, begin: datetime) -> bool:
+def _is_unknown_to_database(run: ReconcileRun, objects: DatasetObjects, begin: datetime) -> bool:
     """Return whether the database has no earlier state of an object's rows, which taking it back would override."""
     latest = objects.of(begin)[0]
     with run.transaction() as connection:
@@ -135,7 +135,7 @@ def _is_unknown_to_database(run: Run, objects: Objects, begin: datetime) -> bool
     return not any(_count(run, parent, latest.unit) for parent in parents)
 
 
-def _count(run: Run, table: str, unit: Unit | None = None) -> int:
+def _count(run: ReconcileRun, table: str, unit: Unit | None = None) -> int:
     """Count the rows of a table of the hot database, or a unit's rows in it; 0 if there is no such table."""
     with run.stores.hot.transaction("count", table, read_only=True) as connection:
         where = tables.within(unit, run.dataset) if unit else None
@@ -144,7 +144,7 @@ def _count(run: Run, table: str, unit: Unit | None = None) -> int:
         return ledger.count_rows(connection, table, where) if tables.exists(connection, table) else 0
 
 
-def _make_late(run: Run, begins: set[datetime]) -> None:
+def _make_late(run: ReconcileRun, begins: set[datetime]) -> None:
     """Turn the hot partitions of these units into late rows, which take precedence over the units' other copies."""
     name = run.dataset.name
     with run.stores.hot.transaction("survey", name, read_only=True) as connection:
@@ -167,7 +167,7 @@ def _make_late(run: Run, begins: set[datetime]) -> None:
             tables.rename(hot, part.name, trash)
 
 
-def _retired_tables(run: Run) -> list[tuple[int, Unit, str]]:
+def _retired_tables(run: ReconcileRun) -> list[tuple[int, Unit, str]]:
     """List the hot trash whose rows may be nowhere else, the latest first: that of unknown moves and of undone ones."""
     undone = run.undone_sources(HOT_POSTGRES)
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
@@ -176,7 +176,7 @@ def _retired_tables(run: Run) -> list[tuple[int, Unit, str]]:
     return sorted(((*found, name) for found, name in parsed if found), reverse=True)
 
 
-def _keep_deleted(run: Run) -> None:
+def _keep_deleted(run: ReconcileRun) -> None:
     """Hand the trash of unknown deletes to the sweep. Its rows stay deleted."""
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
         names = sorted(name for name in ledger.trash_tables(connection) if ("hot", name) not in run.trashed)
@@ -188,7 +188,7 @@ def _keep_deleted(run: Run) -> None:
                 run.set_aside(connection, found[1], "hot", name)
 
 
-def _give_back(run: Run, unit: Unit, table: str, *, is_needed: bool) -> None:
+def _give_back(run: ReconcileRun, unit: Unit, table: str, *, is_needed: bool) -> None:
     """Copy a retired table's rows back to the late partition if they are needed, and record it as trash."""
     record = run.units.get(unit.begin)
     is_needed = is_needed and not (record and record.tier is Tier.EXPIRED and run.has_expired(unit))
@@ -206,7 +206,7 @@ def _give_back(run: Run, unit: Unit, table: str, *, is_needed: bool) -> None:
         audit(connection, run.actor, GIVEN_BACK, unit.dataset, unit.begin, {"table": table, "row_count": count})
 
 
-def _return_rows(run: Run, hot: Connection, table: str, columns: Sequence[Column]) -> None:
+def _return_rows(run: ReconcileRun, hot: Connection, table: str, columns: Sequence[Column]) -> None:
     present = {name for name, _, _ in tables.described_columns(hot, table)}
     sources = {column.name: column.name for column in columns if column.name in present}
     return_rows(hot, table, run.dataset, sources, initial_defaults(columns))

@@ -5,19 +5,19 @@ from __future__ import annotations
 from tiering.lifecycle import marks
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES
-from tiering.lifecycle.plan.undo import Return
+from tiering.lifecycle.plan.undo import UndoPlan
 from tiering.lifecycle.tables.undo import reinstate
-from tiering.lifecycle.work import Work
+from tiering.lifecycle.work import MoveContext
 from tiering.model import Form, Tier
 from tiering.onboarding.stores.journal import forget_journal
-from tiering.recovery.reconcile.lake import Objects
-from tiering.recovery.reconcile.run import Run
+from tiering.recovery.reconcile.lake import DatasetObjects
+from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.ledger.move_details import SupersededCopy
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.trash import cancel_move, mark_undone
 
 
-def repair(run: Run, objects: Objects) -> None:
+def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
     """Take back the untiers that the hot store has lost. Their ranges stay kept, for `tiering untier` to repeat."""
     store = HOT_MONGO if run.dataset.form is Form.DOCUMENTS else HOT_POSTGRES
     if store == HOT_MONGO and run.found and not run.dry_run:
@@ -40,7 +40,7 @@ def _superseded_by(untier: MoveRecord) -> SupersededCopy:
     return untier.details.superseded
 
 
-def _take_back(run: Run, objects: Objects, move: MoveRecord) -> bool:
+def _take_back(run: ReconcileRun, objects: DatasetObjects, move: MoveRecord) -> bool:
     stores, unit = run.stores, move.unit
     if _superseded_by(move).tier is Tier.COLD:
         return any(objects.take(one) for one in objects.of(unit.begin) if one.location == move.source)
@@ -50,8 +50,8 @@ def _take_back(run: Run, objects: Objects, move: MoveRecord) -> bool:
     if table and run.does(unit, "is warm again, as it was before it was untiered"):
         with run.transaction() as connection:
             cancel_move(connection, unit)
-            work = Work(stores, run.dataset, move, run.now, run.actor)
-            way = Return(UnitRecord(unit, Tier.HOT, "", False, 0, 0), copy=table)
+            work = MoveContext(stores, run.dataset, move, run.now, run.actor)
+            way = UndoPlan(UnitRecord(unit, Tier.HOT, "", False, 0, 0), copy=table)
             stores.ledger.put_unit(connection, reinstate(work, connection, way, unit))
         run.reload(unit)
     return table is not None

@@ -9,7 +9,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.model.hash_slots import SLOTS
 from tiering.model.text import plural
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one
 from tiering.stores.redis.errors import connect_redis, redis_mapped
@@ -37,7 +37,7 @@ def units_by_tier(database: Postgres) -> dict[str, int]:
         return dict(fetch(connection, "SELECT tier, count(*) FROM tiering.unit GROUP BY tier ORDER BY tier"))
 
 
-def write_to_mongo(database: Documents) -> str:
+def write_to_mongo(database: MongoDatabase) -> str:
     """Write, read and drop one document, and list the collections."""
     with mapped("write to", database.name):
         probe = database._collection("tiering_drill_probe")

@@ -24,7 +24,7 @@ from redis.exceptions import ClusterError, RedisClusterException, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeout
 
 from tiering import errors
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import mapped, translate
 from tiering.stores.postgres.connection import READ_ONLY, Postgres, execute, fetch
 from tiering.stores.redis.errors import connect_redis, redis_mapped
@@ -48,7 +48,7 @@ class NoCollection(BadProbe):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class QueryAnswer:
     """The number of rows of a result, and its `summary` if it has one."""
 
     rows: int
@@ -65,7 +65,9 @@ def timed_out(subject: str, limit: timedelta) -> errors.TimedOut:
     return errors.TimedOut("probe", subject, f"no answer within {limit.total_seconds():.0f} s")
 
 
-def ask_postgres(database: Postgres, text: str, rows_max: int, limit: timedelta, *, is_dry: bool = False) -> Answer:
+def ask_postgres(
+    database: Postgres, text: str, rows_max: int, limit: timedelta, *, is_dry: bool = False
+) -> QueryAnswer:
     """Run a SELECT in a read-only transaction. Its rows are computed and counted on the server."""
     statement = f"""SELECT count(*), left(min(to_jsonb(tiering_probe.*) ->> '{SUMMARY}'), {SUMMARY_LENGTH_MAX})
                     FROM ({limited(text, 0 if is_dry else rows_max)}) AS tiering_probe"""
@@ -80,7 +82,7 @@ def ask_postgres(database: Postgres, text: str, rows_max: int, limit: timedelta,
             if (exc.pgcode or "").startswith(_REJECTED_STATES):
                 raise bad_probe(database.name, exc.diag.message_primary or "rejected") from exc
             raise
-    return Answer(rows, summary or "")
+    return QueryAnswer(rows, summary or "")
 
 
 def limited(text: str, rows_max: int) -> str:
@@ -88,7 +90,9 @@ def limited(text: str, rows_max: int) -> str:
     return f"SELECT * FROM (\n{text.rstrip('; ')}\n) AS probe LIMIT {rows_max}"
 
 
-def ask_mongo(database: Documents, text: str, rows_max: int, limit: timedelta, *, is_dry: bool = False) -> Answer:
+def ask_mongo(
+    database: MongoDatabase, text: str, rows_max: int, limit: timedelta, *, is_dry: bool = False
+) -> QueryAnswer:
     """Run a `find` or `aggregate` command. MongoDB reads a missing collection as empty; only a dry run reports it."""
     with mapped("probe", database.name), _rejections(database.name, limit), pymongo.timeout(limit.total_seconds()):
         try:
@@ -103,13 +107,13 @@ def ask_mongo(database: Documents, text: str, rows_max: int, limit: timedelta, *
             if not database.database.list_collection_names(filter={"name": collection}):
                 hint = "Correct its name in the policy file, unless an application has yet to create it."
                 raise NoCollection("probe", collection, f"collection {collection!r} does not exist", hint)
-            return Answer(0)
+            return QueryAnswer(0)
         with database.database.cursor_command(command, codec_options=database.database.codec_options) as cursor:
             first = next(cursor, None)
             if first is None:
-                return Answer(0)
+                return QueryAnswer(0)
             rows = 1 + sum(1 for _ in islice(cursor, rows_max - 1))
-    return Answer(rows, str(first.get(SUMMARY) or "")[:SUMMARY_LENGTH_MAX])
+    return QueryAnswer(rows, str(first.get(SUMMARY) or "")[:SUMMARY_LENGTH_MAX])
 
 
 @contextmanager
@@ -125,7 +129,7 @@ def _rejections(subject: str, limit: timedelta) -> Iterator[None]:
         raise
 
 
-def ask_redis(url: SecretStr, text: str, limit: timedelta) -> Answer:
+def ask_redis(url: SecretStr, text: str, limit: timedelta) -> QueryAnswer:
     """Run a command that reads. Its rows are the elements of a list, the value of a count, or the one value."""
     command, *arguments = shlex.split(text)
     options = {"decode_responses": False}
@@ -139,5 +143,5 @@ def ask_redis(url: SecretStr, text: str, limit: timedelta) -> Answer:
         except (ResponseError, RedisClusterException) as exc:
             raise bad_probe("Redis", str(exc)) from exc
     if isinstance(reply, list | set | dict):
-        return Answer(sum(one is not None for one in reply))
-    return Answer(int(reply) if isinstance(reply, int) else int(reply is not None))
+        return QueryAnswer(sum(one is not None for one in reply))
+    return QueryAnswer(int(reply) if isinstance(reply, int) else int(reply is not None))

@@ -14,7 +14,7 @@ from tiering.model.regions import FENCED, AbortPlan, Picture, Role
 from tiering.regions.plan.status import DATABASES
 
 
-class Event(StrEnum):
+class PromotionEvent(StrEnum):
     """What happened to the first promotion. It is REQUESTED of a server or an operator, or ASKED of a person."""
 
     REQUESTED = "requested"
@@ -25,26 +25,32 @@ class Event(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class JournalEntry:
     """An entry of the journal. `run` identifies the process that wrote it, or the approver of an abort."""
 
-    event: Event
+    event: PromotionEvent
     run: str
     store: str = ""
 
 
-def is_aborted(entries: Sequence[Entry]) -> bool:
+def is_aborted(entries: Sequence[JournalEntry]) -> bool:
     """Return whether the failover was aborted."""
-    return any(entry.event is Event.ABORTED for entry in entries)
+    return any(entry.event is PromotionEvent.ABORTED for entry in entries)
 
 
-def plan_abort(entries: Sequence[Entry], picture: Picture, to: str, old: str, epoch: int) -> AbortPlan:
+def plan_abort(entries: Sequence[JournalEntry], picture: Picture, to: str, old: str, epoch: int) -> AbortPlan:
     """Plan an abort from the failover's journal, and a status that was collected after reading it."""
-    refused = {entry.run for entry in entries if entry.event is Event.REFUSED}
-    pending = [one for one in entries if one.event in (Event.REQUESTED, Event.ASKED) and one.run not in refused]
-    requested = {entry.store for entry in pending if entry.event is Event.REQUESTED}
+    refused = {entry.run for entry in entries if entry.event is PromotionEvent.REFUSED}
+    pending = [
+        one
+        for one in entries
+        if one.event in (PromotionEvent.REQUESTED, PromotionEvent.ASKED) and one.run not in refused
+    ]
+    requested = {entry.store for entry in pending if entry.event is PromotionEvent.REQUESTED}
     remedy = "stop that server" if is_aborted(entries) else "resume the failover"
-    refusals = [f"{entry.store} in {to} was promoted: {remedy}" for entry in entries if entry.event is Event.PROMOTED]
+    refusals = [
+        f"{entry.store} in {to} was promoted: {remedy}" for entry in entries if entry.event is PromotionEvent.PROMOTED
+    ]
     for copy in (copy for region in picture.regions for copy in region.copies if copy.store.startswith(DATABASES)):
         subject = f"{copy.store} in {copy.region}"
         if copy.region == old:

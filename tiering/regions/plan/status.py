@@ -23,7 +23,7 @@ NEEDED = (*DATABASES, "application_data")
 
 
 @dataclass(frozen=True, slots=True)
-class Observation:
+class StoreObservation:
     """The result of inspecting one store in one region.
 
     Attributes:
@@ -43,7 +43,7 @@ class Observation:
     problem: str = ""
 
 
-def evaluate_regions(policy: RegionPolicy, seen: Mapping[str, Sequence[Observation]], now: datetime) -> Picture:
+def evaluate_regions(policy: RegionPolicy, seen: Mapping[str, Sequence[StoreObservation]], now: datetime) -> Picture:
     """Combine the observations of all regions into one status.
 
     Args:
@@ -81,13 +81,17 @@ def lag_of(copy: Sequence[Beat], home: Sequence[Beat], clock: datetime) -> timed
     return max(timedelta(0), clock - since)
 
 
-def _takes_writes(stores: Sequence[Observation]) -> bool:
+def _takes_writes(stores: Sequence[StoreObservation]) -> bool:
     roles = {one.role for one in stores if one.store.startswith("postgresql")}
     return Role.PRIMARY in roles
 
 
 def _copies(
-    name: str, stores: Sequence[Observation], home: Mapping[str, Observation], clock: datetime, is_primary: bool
+    name: str,
+    stores: Sequence[StoreObservation],
+    home: Mapping[str, StoreObservation],
+    clock: datetime,
+    is_primary: bool,
 ) -> tuple[Copy, ...]:
     found = []
     for one in stores:
@@ -106,7 +110,7 @@ def _copies(
     return tuple(found)
 
 
-def _lacks(region: Region, home: Mapping[str, Observation]) -> str:
+def _lacks(region: Region, home: Mapping[str, StoreObservation]) -> str:
     there = {copy.store.partition("/")[0] for copy in region.copies}
     wanted = {store.partition("/")[0] for store in home} or set(NEEDED)
     missing = [store for store in NEEDED if store in wanted and store not in there]
@@ -121,7 +125,7 @@ def _primary_problems(policy: RegionPolicy, writing: Sequence[str]) -> list[str]
     return []
 
 
-def _heartbeat_problems(primary: str, home: Mapping[str, Observation], clock: datetime) -> list[str]:
+def _heartbeat_problems(primary: str, home: Mapping[str, StoreObservation], clock: datetime) -> list[str]:
     beating = [one.beats[-1].at for one in home.values() if one.beats and one.every <= timedelta(seconds=1)]
     if primary and (not beating or clock - max(beating) > STALE):
         since = f" since {max(beating):%Y-%m-%d %H:%M:%S}Z" if beating else ""

@@ -32,7 +32,7 @@ OPERATOR_SECONDS = 45
 """The longest wait for an operator: shorter than the Redis pause, which the same guard has to renew."""
 
 
-class Fence(Protocol):
+class WriteFence(Protocol):
     """Stops writes to one store. The methods are idempotent and may be called at any time."""
 
     name: str
@@ -52,7 +52,7 @@ class Fence(Protocol):
         """Remove our fence, if there is one. `confirm` is called immediately before, and may raise to prevent it."""
 
 
-class PostgresFence(Fence):
+class PostgresFence(WriteFence):
     """Makes a server read-only and terminates all older sessions.
 
     ALTER SYSTEM survives a restart and is not replicated to the standbys, one of which will be promoted. A session that
@@ -103,7 +103,7 @@ class PostgresFence(Fence):
                 execute(connection, "SELECT pg_reload_conf()")
 
 
-class OperatedFence(Fence):
+class OperatedFence(WriteFence):
     """Fences through an operator, where ALTER SYSTEM is unavailable. Superuser sessions, such as its own, stay."""
 
     def __init__(self, name: str, url: SecretStr, operator: PostgresOperator) -> None:
@@ -131,7 +131,7 @@ class OperatedFence(Fence):
             self._operator.set_fenced(False)
 
 
-class ManualFence(Fence):
+class ManualFence(WriteFence):
     """The fence of a managed server that only a person can make read-only. Older sessions are then terminated."""
 
     def __init__(self, name: str, url: SecretStr) -> None:
@@ -226,7 +226,7 @@ _STATE = """SELECT pg_is_in_recovery(), current_setting('default_transaction_rea
                                     AND backend_start < pg_conf_load_time() AND pid <> pg_backend_pid())"""
 
 
-class RedisFence(Fence):
+class RedisFence(WriteFence):
     """Blocks writes with CLIENT PAUSE on every master in this region.
 
     `is_copy` queries a managed service whose replicas report themselves as masters; if it fails, they are fenced.

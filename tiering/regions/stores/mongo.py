@@ -20,7 +20,7 @@ from pymongo.errors import OperationFailure
 from tiering import errors
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.server.connection import MongoServer, position_of
-from tiering.stores.mongo.server.entries import Position
+from tiering.stores.mongo.server.entries import OplogPosition
 
 CONNECT_SECONDS = 2.0
 """The driver retries a refused connection for this long, and a failover inspects the lost region three times."""
@@ -36,7 +36,7 @@ _NOT_SECONDARY, _NOT_ELECTED = 95, 125
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class ReplicaSetMember:
     """One member and its response to `hello`. `url` is a direct connection to it."""
 
     url: SecretStr
@@ -49,10 +49,10 @@ class Member:
         return bool(self.hello.get("isWritablePrimary"))
 
     @property
-    def reached(self) -> Position:
+    def reached(self) -> OplogPosition:
         """The position of the last oplog entry that it has applied."""
         written = self.hello.get("lastWrite")
-        return position_of(written["opTime"]["ts"]) if written else Position(0, 0)
+        return position_of(written["opTime"]["ts"]) if written else OplogPosition(0, 0)
 
     def command(self, name: str, value: object = 1, *, unless: int = 0, **options: Any) -> dict[str, Any]:
         """Run an admin command. The error code `unless` is ignored."""
@@ -77,7 +77,7 @@ class RegionMembers:
         while self._servers:
             self._servers.popitem()[1].close()
 
-    def most_advanced(self) -> Member:
+    def most_advanced(self) -> ReplicaSetMember:
         """Return the primary if it is in this region, otherwise the member that is furthest ahead.
 
         Raises:
@@ -85,7 +85,7 @@ class RegionMembers:
         """
         return _foremost(self._answering())
 
-    def has_others(self, member: Member) -> bool:
+    def has_others(self, member: ReplicaSetMember) -> bool:
         """Return whether a member's replica set extends beyond this region."""
         everyone = [*member.hello.get("hosts", ()), *member.hello.get("passives", ())]
         return self._url.get_secret_value().startswith("mongodb:") and len(everyone) > len(direct_urls(self._url))
@@ -132,16 +132,16 @@ class RegionMembers:
         hint = "Check `rs.status()` in that region, then run this again."
         raise errors.StoreUnavailable("promote", self.name, "no member was elected", hint)
 
-    def _answering(self) -> list[Member]:
+    def _answering(self) -> list[ReplicaSetMember]:
         urls = direct_urls(self._url)
         with ThreadPoolExecutor(len(urls), "members") as pool:
             hellos = [pool.submit(self._hello, url) for url in urls]
         return [hello.result() for hello in hellos if not hello.exception()] or [hellos[0].result()]
 
-    def _hello(self, url: SecretStr) -> Member:
+    def _hello(self, url: SecretStr) -> ReplicaSetMember:
         server = self._servers.setdefault(url, MongoServer(url, self.name, CONNECT_SECONDS, ANSWER_SECONDS))
         with mapped("inspect", self.name):
-            return Member(url, server, server.client.admin.command("hello"))
+            return ReplicaSetMember(url, server, server.client.admin.command("hello"))
 
 
 def direct_urls(url: SecretStr) -> list[SecretStr]:
@@ -168,12 +168,12 @@ def with_voters(config: Mapping[str, Any], voters: Sequence[str]) -> dict[str, A
     return {**config, "members": members}
 
 
-def why_not_elected(member: Member) -> str:
+def why_not_elected(member: ReplicaSetMember) -> str:
     """Return why our user cannot promote a member; empty if it can."""
     return why_denied(member, RIGHTS, "promote it: grant the role clusterManager")
 
 
-def why_denied(member: Member, needed: Collection[str], purpose: str) -> str:
+def why_denied(member: ReplicaSetMember, needed: Collection[str], purpose: str) -> str:
     """Return that our user may not do something if it lacks one of these privilege actions; otherwise nothing."""
     login = member.command("connectionStatus", showPrivileges=True)["authInfo"]
     actions = {action for right in login.get("authenticatedUserPrivileges", ()) for action in right["actions"]}
@@ -182,5 +182,5 @@ def why_denied(member: Member, needed: Collection[str], purpose: str) -> str:
     return ""
 
 
-def _foremost(members: Sequence[Member]) -> Member:
+def _foremost(members: Sequence[ReplicaSetMember]) -> ReplicaSetMember:
     return max(members, key=lambda member: (member.is_primary, bool(member.hello.get("secondary")), member.reached))

@@ -20,7 +20,7 @@ from typing_extensions import override
 from tiering import errors
 from tiering.model.regions import Role
 from tiering.stores.redis.errors import redis_mapped
-from tiering.stores.redis.topology import Node, cluster_nodes, node_url
+from tiering.stores.redis.topology import ClusterNode, cluster_nodes, node_url
 from tiering.stores.servers.heartbeat import RedisBeats
 
 STAY = ("cluster-migration-barrier", "99")
@@ -39,9 +39,9 @@ class RegionRedis:
 
     def __init__(self, url: SecretStr) -> None:
         self._url = url
-        self._nodes: list[Node] = []
-        self._others: list[Node] = []
-        self._owners: list[Node] = []
+        self._nodes: list[ClusterNode] = []
+        self._others: list[ClusterNode] = []
+        self._owners: list[ClusterNode] = []
         self._copied: set[str] = set()
         self._clients: dict[str, Any] = {}
 
@@ -112,17 +112,17 @@ class RegionRedis:
             time.sleep(AGAIN_SECONDS)
             self.refresh()
 
-    def _configure(self, node: Node, name: str, value: str) -> None:
+    def _configure(self, node: ClusterNode, name: str, value: str) -> None:
         """Change a setting and persist it, as far as the node permits."""
         with suppress(errors.TieringError), redis_mapped("configure", f"{node.host}:{node.port}"):
             self._client(node).config_set(name, value)
             self._client(node).config_rewrite()
 
-    def _reached(self, node: Node) -> int:
+    def _reached(self, node: ClusterNode) -> int:
         with redis_mapped("inspect", f"{node.host}:{node.port}"):
             return int(self._client(node).info("replication").get("slave_repl_offset", 0))
 
-    def _promote(self, node: Node, is_planned: bool) -> None:
+    def _promote(self, node: ClusterNode, is_planned: bool) -> None:
         """Promote a replica and wait until it reports itself as a master."""
         with redis_mapped("promote", f"{node.host}:{node.port}"):
             for _ in range(ATTEMPTS):
@@ -157,21 +157,21 @@ class RegionRedis:
         while self._clients:
             self._clients.popitem()[1].close()
 
-    def _node_of(self, slot: int) -> Node:
+    def _node_of(self, slot: int) -> ClusterNode:
         owner = next((o for o in self._owners if any(first <= slot <= last for first, last in o.slots)), None)
         found = [node for node in self._nodes if owner and owner.node_id in (node.node_id, node.master_id)]
         if not found:
             raise errors.StoreUnavailable("read", "Redis", f"slot {slot} is on no node of this region")
         return max(found, key=lambda node: node is owner)  # a replica may be loading
 
-    def _client(self, node: Node) -> Any:
+    def _client(self, node: ClusterNode) -> Any:
         if node.node_id not in self._clients:
             client = self._connect(node)
             client.execute_command("READONLY")  # per connection: a replica then serves reads instead of redirecting
             self._clients[node.node_id] = client
         return self._clients[node.node_id]
 
-    def _connect(self, node: Node | None = None) -> Any:
+    def _connect(self, node: ClusterNode | None = None) -> Any:
         url = self._url if node is None else node_url(self._url, node)
         options: dict[str, Any] = {"socket_timeout": ANSWER_SECONDS, "socket_connect_timeout": ANSWER_SECONDS}
         options |= {"decode_responses": True, "retry": Retry(NoBackoff(), 0), "single_connection_client": True}

@@ -18,7 +18,7 @@ from redis.exceptions import ResponseError
 from tiering import errors
 from tiering.stores.redis.errors import connect_redis, redis_mapped
 from tiering.stores.redis.slots import connected_to, pipelined
-from tiering.stores.redis.topology import Topology
+from tiering.stores.redis.topology import ClusterTopology
 
 KEYS_SAMPLED = 200
 IDLE_SECONDS_MAX = 3600
@@ -42,7 +42,7 @@ class MemoryUse:
     is_being_copied: bool
 
 
-def measure_memory(url: SecretStr, topology: Topology) -> tuple[MemoryUse, ...]:
+def measure_memory(url: SecretStr, topology: ClusterTopology) -> tuple[MemoryUse, ...]:
     """Measure every master.
 
     Raises:

@@ -113,7 +113,7 @@ class RawBatch:
 
 
 @dataclass(frozen=True, slots=True)
-class Cells:
+class ValueLocations:
     """Locations of values, indexed by path × document. `kinds` holds the BSON type, or 0 for a missing value."""
 
     kinds: Array
@@ -126,7 +126,7 @@ class Cells:
         return bytes([self.kinds[path, row]]) + bytes(batch.data[first : first + int(self.lengths[path, row])])
 
 
-def locate(batch: RawBatch, paths: Sequence[str]) -> Cells:
+def locate(batch: RawBatch, paths: Sequence[str]) -> ValueLocations:
     """Locate the values at dotted paths, through sub-documents but not arrays. Of duplicate names the first counts.
 
     Raises:
@@ -136,7 +136,7 @@ def locate(batch: RawBatch, paths: Sequence[str]) -> Cells:
 
     tree, names = _tree(paths)
     shape = (len(paths), len(batch))
-    cells = Cells(np.empty(shape, np.uint8), np.empty(shape, np.int64), np.empty(shape, np.int64))
+    cells = ValueLocations(np.empty(shape, np.uint8), np.empty(shape, np.int64), np.empty(shape, np.int64))
     if len(batch):
         bad = int(
             kernels.locate(batch.bytes_view, batch.offsets, tree, names, cells.kinds, cells.starts, cells.lengths)
@@ -169,7 +169,7 @@ def _tree(paths: Sequence[str]) -> tuple[Array, Array]:
     return np.array(rows, np.int64), np.frombuffer(bytes(names) or b"\0", np.uint8)
 
 
-def _locate_ids(batch: RawBatch) -> Cells:
+def _locate_ids(batch: RawBatch) -> ValueLocations:
     cells = locate(batch, ["_id"])
     if len(batch) and not cells.kinds.all():
         raise CorruptCopy("read documents", plural(len(batch), "document"), "one has no _id")

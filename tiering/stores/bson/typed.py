@@ -23,7 +23,7 @@ from tiering.stores.arrow.buffers import bitmap, texts
 from tiering.stores.arrow.exact import exact_array
 from tiering.stores.arrow.types import batch_schema, batch_type
 from tiering.stores.bson import kernels
-from tiering.stores.bson.batches import Array, Cells, RawBatch, locate
+from tiering.stores.bson.batches import Array, RawBatch, ValueLocations, locate
 from tiering.stores.bson.columns import ID_COLUMN, document_columns
 from tiering.stores.bson.text import canonical_text, id_text, relaxed_text
 
@@ -67,7 +67,7 @@ def narrowest_field(batch: RawBatch, field: TimeField) -> TimeField:
     return field if field.zone and (_times(batch, cells, 0, zoneless)[1] != kernels.FOUND).any() else zoneless
 
 
-def _times(batch: RawBatch, cells: Cells, path: int, field: TimeField) -> tuple[Array, Array]:
+def _times(batch: RawBatch, cells: ValueLocations, path: int, field: TimeField) -> tuple[Array, Array]:
     """Return the documents' times in microseconds since 1970, and the state of each cell. Dates need no Python."""
     micros, states, kinds = np.empty(len(batch), np.int64), np.empty(len(batch), np.uint8), cells.kinds[path]
     kernels.to_timestamp(batch.bytes_view, kinds, cells.starts[path], micros, states)
@@ -82,7 +82,7 @@ def _times(batch: RawBatch, cells: Cells, path: int, field: TimeField) -> tuple[
     return micros, states
 
 
-def _id_array(batch: RawBatch, cells: Cells) -> pa.Array:
+def _id_array(batch: RawBatch, cells: ValueLocations) -> pa.Array:
     if not cells.kinds[0].all():
         raise CorruptCopy("read documents", plural(len(batch), "document"), "one has no _id")
     array, states = _text(batch, cells, 0, pa.string())
@@ -106,10 +106,10 @@ def _raw_array(batch: RawBatch) -> pa.Array:
 
 def _fixed(
     convert: Callable[..., object], item: str
-) -> Callable[[RawBatch, Cells, int, pa.DataType], tuple[pa.Array, Array]]:
+) -> Callable[[RawBatch, ValueLocations, int, pa.DataType], tuple[pa.Array, Array]]:
     """Return the converter for a fixed-width type."""
 
-    def run(batch: RawBatch, cells: Cells, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
+    def run(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
         count = len(batch)
         values, states = np.empty(count, item), np.empty(count, np.uint8)
         convert(batch.bytes_view, cells.kinds[path], cells.starts[path], values, states)
@@ -120,7 +120,7 @@ def _fixed(
     return run
 
 
-def _uuid(batch: RawBatch, cells: Cells, path: int, arrow: Any) -> tuple[pa.Array, Array]:
+def _uuid(batch: RawBatch, cells: ValueLocations, path: int, arrow: Any) -> tuple[pa.Array, Array]:
     count = len(batch)
     values, states = np.empty(16 * count, np.uint8), np.empty(count, np.uint8)
     kernels.to_uuid(batch.bytes_view, cells.kinds[path], cells.starts[path], cells.lengths[path], values, states)
@@ -128,7 +128,7 @@ def _uuid(batch: RawBatch, cells: Cells, path: int, arrow: Any) -> tuple[pa.Arra
     return pa.ExtensionArray.from_storage(arrow, stored), states
 
 
-def _text(batch: RawBatch, cells: Cells, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
+def _text(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
     count = len(batch)
     ends, states = np.zeros(count + 1, np.int32), np.empty(count, np.uint8)
     view, kinds, starts = batch.bytes_view, cells.kinds[path], cells.starts[path]
@@ -140,7 +140,7 @@ def _text(batch: RawBatch, cells: Cells, path: int, arrow: pa.DataType) -> tuple
     ), states
 
 
-def _exact_text(batch: RawBatch, cells: Cells, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
+def _exact_text(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
     states = np.zeros(len(batch), np.uint8)
     values: list[str | None] = [None] * len(batch)
     for row in np.flatnonzero(~np.isin(cells.kinds[path], (0, kernels.NULL, kernels.UNDEFINED))).tolist():
@@ -157,7 +157,7 @@ _DECODE: dict[int, Callable[[bytes], object]] = {
 }
 """The types that a format can make a time. ISO text is ASCII, so any other bytes need only be decoded without error."""
 
-_CONVERT: dict[Kind, Callable[[RawBatch, Cells, int, Any], tuple[pa.Array, Array]]] = {
+_CONVERT: dict[Kind, Callable[[RawBatch, ValueLocations, int, Any], tuple[pa.Array, Array]]] = {
     Kind.TEXT: _text,
     Kind.FLOAT8: _fixed(kernels.to_float8, "f8"),
     Kind.INT8: _fixed(kernels.to_int8, "i8"),

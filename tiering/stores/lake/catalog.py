@@ -224,7 +224,7 @@ class QuickTransaction(Transaction):
         return self._known[1]
 
 
-class Append(_MergeAppendFiles):
+class AppendSnapshot(_MergeAppendFiles):
     """A snapshot that adds files and merges only manifests that are not full.
 
     The base class merges by size in bytes, which rewrites ten years of entries on every twentieth commit.
@@ -242,7 +242,7 @@ class Append(_MergeAppendFiles):
         return super()._process_manifests([one for one in manifests if one not in full]) + full
 
 
-class Overwrite(_OverwriteFiles):
+class OverwriteSnapshot(_OverwriteFiles):
     """A snapshot that removes files and opens only the manifests known to contain them.
 
     The base class selects manifests by partition range and decodes each twice. Its threads also share one stateful

@@ -46,8 +46,8 @@ from tiering.stores.arrow.types import EXACT_FIELD_ID, fields_in
 from tiering.stores.lake.catalog import (
     CATALOG,
     NAMESPACE,
-    Append,
-    Overwrite,
+    AppendSnapshot,
+    OverwriteSnapshot,
     QuickTransaction,
     StagingCatalog,
     expire,
@@ -210,7 +210,9 @@ class IcebergLake:
         with (
             _mapped("stage lake commit", dataset),
             QuickTransaction(table) as transaction,
-            Overwrite(transaction, table.io, self._catalog) if removed else Append(transaction, table.io) as snapshot,
+            OverwriteSnapshot(transaction, table.io, self._catalog)
+            if removed
+            else AppendSnapshot(transaction, table.io) as snapshot,
         ):
             for data_file in added:
                 snapshot.append_data_file(data_file)

@@ -22,7 +22,7 @@ _TAG = "tiering field "
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class WantedColumn:
     """A column that a companion table should have. Its `default` is for existing rows and for older lake files."""
 
     field_id: int
@@ -148,14 +148,14 @@ def tagged_columns(connection: Connection, table: str) -> dict[int, str]:
     return dict(rows)
 
 
-def changes_types(connection: Connection, table: str, wanted: Sequence[Wanted]) -> bool:
+def changes_types(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:
     """Return whether `follow` would change a column's type, which fails while a view depends on the column."""
     types = {name: kind for _, name, kind, _ in numbered_columns(connection, table)}
     ids = _existing(connection, table, wanted)
     return any(c.field_id in ids and types[ids[c.field_id]] != c.pg_type for c in wanted)
 
 
-def has_followed(connection: Connection, table: str, wanted: Sequence[Wanted]) -> bool:
+def has_followed(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:
     """Return whether a companion exists and `follow` would leave it as it is."""
     present = {name: (kind, not_null) for _, name, kind, not_null in numbered_columns(connection, table)}
     tagged = tagged_columns(connection, table)
@@ -165,7 +165,7 @@ def has_followed(connection: Connection, table: str, wanted: Sequence[Wanted]) -
     )
 
 
-def follow(connection: Connection, table: str, wanted: Sequence[Wanted]) -> None:
+def follow(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> None:
     """Update a companion's columns by field id: rename, add, widen, allow NULL. Idempotent.
 
     Renames go through temporary names, because two columns may have swapped names. Widening rewrites the table.
@@ -199,13 +199,13 @@ def _is_in_key(connection: Connection, table: str, column: str) -> bool:
     return bool(fetch(connection, statement, {"table": regclass(table), "column": column}))
 
 
-def add_column(connection: Connection, table: str, column: Wanted) -> None:
+def add_column(connection: Connection, table: str, column: WantedColumn) -> None:
     """Add a column. The default is always stated, so that a domain's own does not apply."""
     default = sql.Literal(column.default)  # without a cast, which TimescaleDB's columnstore does not accept
     _alter(connection, table, "ADD COLUMN {} {} DEFAULT {}", column.name, sql.SQL(column.pg_type), default)
 
 
-def follow_defaults(connection: Connection, table: str, wanted: Sequence[Wanted]) -> None:
+def follow_defaults(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> None:
     """Give a table's columns the wanted defaults, for rows that are loaded from a lake file that lacks the column."""
     present = {
         name for name, text in column_defaults(connection, table).items() if not text.startswith(("NULL", "(NULL"))
@@ -224,7 +224,7 @@ def tag_columns(connection: Connection, table: str, field_ids: Mapping[str, int]
         execute_format(connection, "COMMENT ON COLUMN {} IS {}", qualified, sql.Literal(f"{_TAG}{field_id}"))
 
 
-def _existing(connection: Connection, table: str, wanted: Sequence[Wanted]) -> dict[int, str]:
+def _existing(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> dict[int, str]:
     """Match a companion's columns to the wanted ones by field id, or by name if they predate field id comments."""
     tagged = tagged_columns(connection, table)
     untagged = {name for _, name, _, _ in numbered_columns(connection, table)} - set(tagged.values())

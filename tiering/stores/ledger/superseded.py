@@ -17,7 +17,7 @@ from tiering.stores.postgres.connection import execute, fetch
 
 
 @dataclass(frozen=True, slots=True)
-class Superseded:
+class SupersededDocument:
     """One row of tiering.superseded: a unit's time range, and an `_id` in the format of `bson.batches.ids`."""
 
     begin: datetime
@@ -33,7 +33,7 @@ def put_superseded(connection: Connection, unit: Unit, keys: Iterable[bytes]) ->
         execute_values(cursor, statement, rows)
 
 
-def list_superseded(connection: Connection, dataset: str, begin: datetime | None = None) -> list[Superseded]:
+def list_superseded(connection: Connection, dataset: str, begin: datetime | None = None) -> list[SupersededDocument]:
     """List the superseded documents of a dataset, or of its unit that starts at `begin`."""
     rows = fetch(
         connection,
@@ -41,7 +41,7 @@ def list_superseded(connection: Connection, dataset: str, begin: datetime | None
              AND (%(begin)s::timestamptz IS NULL OR begin_at = %(begin)s) ORDER BY begin_at""",
         {"dataset": dataset, "begin": begin},
     )
-    return [Superseded(first, last, bytes(key)) for first, last, key in rows]
+    return [SupersededDocument(first, last, bytes(key)) for first, last, key in rows]
 
 
 def clear_superseded(connection: Connection, unit: Unit) -> None:

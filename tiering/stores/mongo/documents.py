@@ -50,7 +50,7 @@ _INDEX_CONFLICTS = (85, 86)
 _WRITE = WriteConcern("majority", wtimeout=60_000)
 
 
-class Documents:
+class MongoDatabase:
     """One MongoDB database. Connects on first use; thread-safe."""
 
     def __init__(self, url: SecretStr, name: str) -> None:
@@ -361,10 +361,10 @@ class Documents:
         A standalone server has no transactions, so a filter compares the documents and their sizes. That is less exact:
         to a filter, an integer, a double and a decimal of the same value are equal.
         """
-        from tiering.stores.mongo.remove import Removal
+        from tiering.stores.mongo.remove import ConditionalRemoval
 
         with mapped("remove", collection):
-            removal = Removal(
+            removal = ConditionalRemoval(
                 self._client.get(), self.writable(collection, is_deletion=True), time_field.name if time_field else None
             )
             return removal.in_transactions(batch) if self.has_transactions else removal.by_filter(batch)

@@ -10,15 +10,15 @@ from pydantic import SecretStr
 from tiering.settings import Settings
 
 if TYPE_CHECKING:
-    from tiering.stores.mongo.documents import Documents
+    from tiering.stores.mongo.documents import MongoDatabase
 
 
-def open_documents(settings: Settings, until_end: ExitStack) -> tuple[Documents, Documents]:
+def open_documents(settings: Settings, until_end: ExitStack) -> tuple[MongoDatabase, MongoDatabase]:
     """Return the hot and the warm database, which are closed with `until_end`."""
-    from tiering.stores.mongo.documents import Documents
+    from tiering.stores.mongo.documents import MongoDatabase
 
     url = settings.hot_mongo_url or SecretStr("")
-    both = Documents(url, "hot MongoDB"), Documents(settings.warm_mongo_url or url, "warm MongoDB")
+    both = MongoDatabase(url, "hot MongoDB"), MongoDatabase(settings.warm_mongo_url or url, "warm MongoDB")
     for documents in both:
         until_end.callback(documents.close)
     return both

@@ -32,7 +32,7 @@ class Replacement(RawBSONDocument):
         return True
 
 
-class Removal:
+class ConditionalRemoval:
     """One conditional deletion from one collection."""
 
     def __init__(

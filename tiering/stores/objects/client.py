@@ -27,7 +27,7 @@ def is_aws(endpoint_url: str) -> bool:
 
 
 @dataclass(frozen=True, repr=False)
-class Keys:
+class S3Credentials:
     """The credentials of a request."""
 
     access_key: str
@@ -77,15 +77,15 @@ class S3Bucket:
             client = make_client(*where, self.timeout_seconds, attempts, self.owner)
         return _GuardedClient(client, self.guard) if self.guard else client
 
-    def credentials(self) -> Keys:
+    def credentials(self) -> S3Credentials:
         """Return the current credentials, for engines that connect to the store themselves."""
         if access_key := self.access_key.get_secret_value():
-            return Keys(access_key, self.secret_key.get_secret_value(), None)
+            return S3Credentials(access_key, self.secret_key.get_secret_value(), None)
         from tiering.stores.objects.connection import find_credentials
 
         with _client_lock:
             found = find_credentials(self.access_key, self.secret_key).get_frozen_credentials()
-        return Keys(found.access_key, found.secret_key, found.token)
+        return S3Credentials(found.access_key, found.secret_key, found.token)
 
     def with_timeout(self, seconds: int) -> Self:
         """Return the same bucket with another read timeout."""

@@ -26,7 +26,7 @@ _BATCH_SIZE = 1_000
 Both = tuple[ObjectStat | None, ObjectStat | None]
 
 
-class Kind(StrEnum):
+class DifferenceKind(StrEnum):
     """How an object differs between a region and its mirror."""
 
     MISSING = "missing"
@@ -34,11 +34,11 @@ class Kind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class MirrorDifference:
     """An object that is missing or different in the mirror. `is_archived`: it must be restored to be copied."""
 
     key: str
-    kind: Kind
+    kind: DifferenceKind
     size_bytes: int
     is_archived: bool = False
 
@@ -76,7 +76,7 @@ def compare(
     settled_before: datetime,
     *,
     read: bool = False,
-) -> Iterator[Difference | None]:
+) -> Iterator[MirrorDifference | None]:
     """Yield the difference for each pair; None if they match or the object exists only in the mirror.
 
     Args:
@@ -87,17 +87,21 @@ def compare(
         read: hash every object in the mirror, not only those whose listings differ.
     """
 
-    def compare_pair(pair: Both) -> Difference | None:
+    def compare_pair(pair: Both) -> MirrorDifference | None:
         here, there = pair
         if here is None:
             return None
         if there is None:
             is_missing = here.modified_at < settled_before and not has(target, here.key) and has(source, here.key)
             is_archived = here.storage_class in ("GLACIER", "DEEP_ARCHIVE")
-            return Difference(here.key, Kind.MISSING, here.size, is_archived) if is_missing else None
+            return MirrorDifference(here.key, DifferenceKind.MISSING, here.size, is_archived) if is_missing else None
         if here.size == there.size and (here.etag == there.etag) and not read:
             return None
-        return None if here.size == there.size and is_equal(here.key) else Difference(here.key, Kind.DIFFERS, here.size)
+        return (
+            None
+            if here.size == there.size and is_equal(here.key)
+            else MirrorDifference(here.key, DifferenceKind.DIFFERS, here.size)
+        )
 
     def is_equal(key: str) -> bool:
         recorded = source.stat(key).sha256

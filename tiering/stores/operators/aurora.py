@@ -16,7 +16,7 @@ from typing_extensions import override
 from tiering import errors
 from tiering.model.operators import OperatorName, parse_operator
 from tiering.model.text import plural
-from tiering.stores.operators.aws import AwsService, Request, why_denied
+from tiering.stores.operators.aws import AwsRequest, AwsService, why_denied
 from tiering.stores.operators.port import NotPromoted, PostgresOperator, not_promoted_on
 
 FENCED = "tiering-fenced"
@@ -61,7 +61,7 @@ class Aurora(PostgresOperator):
     def promote(self, *, is_planned: bool = False) -> None:
         """Promote the cluster, and wait until Aurora reports it as the writer."""
 
-        def plan() -> Request | None:
+        def plan() -> AwsRequest | None:
             self._rds.wait(lambda: "a switchover is being cancelled" * _is_cancelling(self._global_database()))
             return plan_promotion(self._global_database(), self._name.text, is_planned)
 
@@ -96,16 +96,16 @@ class Aurora(PostgresOperator):
         group = {"DBClusterParameterGroupName": self._own_parameter_group()}
         setting = _READ_ONLY | {"ParameterValue": str(int(is_fenced))}
 
-        def plan() -> Request | None:  # a switchover and the guards all request the same change at once
+        def plan() -> AwsRequest | None:  # a switchover and the guards all request the same change at once
             current = self._rds.call("describe_db_cluster_parameters", **group, Source="user")["Parameters"]
             values = {one["ParameterName"]: one.get("ParameterValue") for one in current}
             if values.get(setting["ParameterName"]) == setting["ParameterValue"]:
                 return None
-            return Request("modify_db_cluster_parameter_group", {**group, "Parameters": [setting]})
+            return AwsRequest("modify_db_cluster_parameter_group", {**group, "Parameters": [setting]})
 
         if is_fenced:
             tag = {"ResourceName": self._name.text, "Tags": [{"Key": FENCED, "Value": "yes"}]}
-            self._rds.send_when_ready(lambda: Request("add_tags_to_resource", tag), FENCE_SECONDS)
+            self._rds.send_when_ready(lambda: AwsRequest("add_tags_to_resource", tag), FENCE_SECONDS)
             self._rds.send_when_ready(plan, FENCE_SECONDS)
             return
         if request := plan():
@@ -202,7 +202,7 @@ class Aurora(PostgresOperator):
         raise errors.NotFound("promote", self._name.text, "it is not in a global database", "Add it to one.")
 
 
-def plan_promotion(database: Mapping[str, Any], cluster_arn: str, is_planned: bool) -> Request | None:
+def plan_promotion(database: Mapping[str, Any], cluster_arn: str, is_planned: bool) -> AwsRequest | None:
     """Build the request that makes a cluster the writer; None if it already is, or is being promoted.
 
     A switchover waits for replication to catch up and is sent to the old region. A failover is sent to the new one.
@@ -213,8 +213,8 @@ def plan_promotion(database: Mapping[str, Any], cluster_arn: str, is_planned: bo
         return None
     names = {"GlobalClusterIdentifier": database["GlobalClusterIdentifier"], "TargetDbClusterIdentifier": cluster_arn}
     if is_planned:
-        return Request("switchover_global_cluster", names, parse_operator(writer or cluster_arn).place)
-    return Request("failover_global_cluster", names | {"AllowDataLoss": True})
+        return AwsRequest("switchover_global_cluster", names, parse_operator(writer or cluster_arn).place)
+    return AwsRequest("failover_global_cluster", names | {"AllowDataLoss": True})
 
 
 def _is_cancelling(database: Mapping[str, Any]) -> bool:

@@ -29,7 +29,7 @@ _NOT_NOW = re.compile(r"Invalid(?!VPC)\w+State(Fault)?")
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class AwsRequest:
     """An operation by its boto3 name, its parameters, and the region to send it to (default: the resource's)."""
 
     operation: str
@@ -46,9 +46,9 @@ class AwsService:
 
     def call(self, operation: str, **parameters: Any) -> Any:
         """Call an operation in the resource's region."""
-        return self.send(Request(operation, parameters))
+        return self.send(AwsRequest(operation, parameters))
 
-    def send(self, request: Request) -> Any:
+    def send(self, request: AwsRequest) -> Any:
         """Send a request and return the response, with all pages merged.
 
         Raises:
@@ -68,7 +68,7 @@ class AwsService:
                 raise errors.CommitConflict(request.operation, self._name.text, ours.cause, hint) from exc
             raise type(ours)(request.operation, self._name.text, ours.cause, _HINT) from exc
 
-    def send_when_ready(self, plan: Callable[[], Request | None], seconds: float = STALL_SECONDS) -> None:
+    def send_when_ready(self, plan: Callable[[], AwsRequest | None], seconds: float = STALL_SECONDS) -> None:
         """Send a request, waiting while the resource is busy. `plan` returns None once it is no longer needed."""
         began = time.monotonic()
         while request := plan():

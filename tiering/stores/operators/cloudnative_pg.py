@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.model.operators import OperatorName
-from tiering.stores.operators.kubernetes import Resource
+from tiering.stores.operators.kubernetes import CustomResource
 from tiering.stores.operators.port import PostgresOperator, not_promoted_on
 
 KIND = "postgresql.cnpg.io/v1/clusters"
@@ -27,7 +27,7 @@ class CloudNativePg(PostgresOperator):
     streams_log = restarts = may_scale_in = True
 
     def __init__(self, name: OperatorName) -> None:
-        self._name, self._cluster = name, Resource(name, KIND)
+        self._name, self._cluster = name, CustomResource(name, KIND)
 
     @override
     def why_not(self, *, is_planned: bool = False) -> str:

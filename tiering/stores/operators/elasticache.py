@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.model.operators import OperatorName
-from tiering.stores.operators.aws import AwsService, Request
+from tiering.stores.operators.aws import AwsRequest, AwsService
 from tiering.stores.operators.port import Promoter, Resizer
 
 PATIENCE_SECONDS = 60.0
@@ -68,19 +68,19 @@ class ElastiCache(Resizer, Promoter):
         return answer["ReplicationGroups"][0]
 
 
-def plan_shards(group: Mapping[str, Any], shards: int) -> Request:
+def plan_shards(group: Mapping[str, Any], shards: int) -> AwsRequest:
     """Build the request that sets the number of shards; the oldest are retained."""
     names = sorted(shard["NodeGroupId"] for shard in group["NodeGroups"])
     staying = {"NodeGroupsToRetain": names[:shards]} if shards < len(names) else {}
     wanted = {"ReplicationGroupId": group["ReplicationGroupId"], "NodeGroupCount": shards, "ApplyImmediately": True}
-    return Request("modify_replication_group_shard_configuration", wanted | staying)
+    return AwsRequest("modify_replication_group_shard_configuration", wanted | staying)
 
 
-def plan_promotion(group: Mapping[str, Any], region: str) -> Request | None:
+def plan_promotion(group: Mapping[str, Any], region: str) -> AwsRequest | None:
     """Build the request that makes a group the primary of its Global Datastore; None if it is not a secondary."""
     wanted = {"PrimaryRegion": region, "PrimaryReplicationGroupId": group["ReplicationGroupId"]}
     wanted["GlobalReplicationGroupId"] = _datastore_of(group)
-    return Request("failover_global_replication_group", wanted) if _is_copy(group) else None
+    return AwsRequest("failover_global_replication_group", wanted) if _is_copy(group) else None
 
 
 def _datastore_of(group: Mapping[str, Any]) -> str:

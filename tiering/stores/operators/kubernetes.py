@@ -23,7 +23,7 @@ _REFUSALS: dict[int, tuple[type[errors.TieringError], str]] = {
 }
 
 
-class Resource:
+class CustomResource:
     """A custom resource, identified by its name and `group/version/plural`.
 
     Without a context, the in-cluster configuration is used. kubectl's current context never is: it may be any cluster.

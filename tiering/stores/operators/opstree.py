@@ -12,7 +12,7 @@ from typing import Any
 from typing_extensions import override
 
 from tiering.model.operators import OperatorName
-from tiering.stores.operators.kubernetes import Resource
+from tiering.stores.operators.kubernetes import CustomResource
 from tiering.stores.operators.port import Resizer
 
 KIND = "redis.redis.opstreelabs.in/v1beta2/redisclusters"
@@ -23,7 +23,7 @@ class OpstreeRedis(Resizer):
     """One cluster. Resizing keeps the number of replicas per master."""
 
     def __init__(self, name: OperatorName) -> None:
-        self._cluster = Resource(name, KIND)
+        self._cluster = CustomResource(name, KIND)
 
     def count(self) -> int:
         """Count the masters."""

@@ -21,7 +21,7 @@ from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.plan import FILES, HOT_MONGO, LAKE, PREFIX, VAULT, WARM_MONGO, OwnerClaim, StoreFacts
 
 if TYPE_CHECKING:
-    from tiering.stores.mongo.documents import Documents
+    from tiering.stores.mongo.documents import MongoDatabase
 
 COLLECTION, DOCUMENT_ID = "tiering_marks", "owner"
 
@@ -100,7 +100,7 @@ class MongoClaims:
 
     name: str
     url: SecretStr
-    open_documents: Callable[[], Documents]
+    open_documents: Callable[[], MongoDatabase]
 
     @property
     def location(self) -> str:
@@ -133,7 +133,7 @@ class MongoClaims:
 
 
 def open_holders(
-    settings: Settings, open_documents: Callable[[], tuple[Documents, Documents]]
+    settings: Settings, open_documents: Callable[[], tuple[MongoDatabase, MongoDatabase]]
 ) -> dict[str, ClaimHolder]:
     """Return the configured stores by name, the lake first, without a network call."""
     keys = settings.s3_access_key, settings.s3_secret_key, settings.s3_region

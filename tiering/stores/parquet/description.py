@@ -21,7 +21,7 @@ KEY = "tiering.unit"
 
 
 @dataclass(frozen=True, slots=True)
-class Description:
+class LakeFileDescription:
     """A lake file's unit, the move that wrote it, and its columns as (field id, name, PostgreSQL type)."""
 
     unit: Unit
@@ -39,7 +39,7 @@ class Description:
         return {KEY: json.dumps({"dataset": unit.dataset, **bounds, **origin, "columns": self.columns})}
 
 
-def read_footer(file: IO[bytes]) -> tuple[Description | None, int]:
+def read_footer(file: IO[bytes]) -> tuple[LakeFileDescription | None, int]:
     """Return a lake file's description, if it has one, and its row count. Reads only the footer, then rewinds.
 
     Raises:
@@ -55,6 +55,8 @@ def read_footer(file: IO[bytes]) -> tuple[Description | None, int]:
         bounds = datetime.fromisoformat(fields["begin"]), datetime.fromisoformat(fields["end"])
         unit = Unit(str(fields["dataset"]), *bounds, int(fields["generation"]))
         columns = tuple((int(number), str(name), str(pg_type)) for number, name, pg_type in fields["columns"])
-        return Description(unit, int(fields["move_id"]), columns, str(fields.get("installation_id", ""))), row_count
+        return LakeFileDescription(
+            unit, int(fields["move_id"]), columns, str(fields.get("installation_id", ""))
+        ), row_count
     except (pa.ArrowException, OSError, ValueError, TypeError, KeyError) as exc:
         raise CorruptCopy("read the description of", "a lake file", str(exc)) from exc

@@ -17,7 +17,7 @@ _ASCENDING_ROWS_MIN = 100
 """If keys ascend for this many rows on average, as those of segments do, merging them beats a radix sort."""
 
 
-class Words:
+class ColumnDictionary:
     """The dictionary of one text column across all batches. `is_open` becomes False when it overflows."""
 
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tiering.stores.arrow.buffers import bitmap, valid_of, values_of
-from tiering.stores.parquet.keys import WORDS_MAX, Words, integers, order_rows
+from tiering.stores.parquet.keys import WORDS_MAX, ColumnDictionary, integers, order_rows
 from tiering.stores.parquet.radix import gather, order_by_word, places_of, recode
 
 RUN_ROWS = 131_072
@@ -44,7 +44,7 @@ def _width(field: pa.Field) -> int:
 
 
 @dataclass(slots=True)
-class _Run:
+class _SpilledRun:
     """A spilled run: the file offsets of its columns, and the end row of each word (`places` is ascending)."""
 
     places: Any
@@ -64,7 +64,9 @@ class FixedRuns:
     The first column of `sort` is text. The dictionaries in `words` are shared with the general sort.
     """
 
-    def __init__(self, schema: pa.Schema, sort: Sequence[str], words: dict[str, Words], scratch: Path | None) -> None:
+    def __init__(
+        self, schema: pa.Schema, sort: Sequence[str], words: dict[str, ColumnDictionary], scratch: Path | None
+    ) -> None:
         self.schema, self.sort, self.words, self._scratch = schema, tuple(sort), words, scratch
         self.counts = {name: np.zeros(WORDS_MAX + 1, np.int64) for name in words}
         self._kinds = [np.dtype(np.int16 if f.name in words else f"i{_width(f)}") for f in schema]
@@ -73,7 +75,7 @@ class FixedRuns:
         self._present: list[Any] = [None] * len(schema)
         self._used = 0
         self._index_size = 0
-        self._runs: list[_Run] = []
+        self._runs: list[_SpilledRun] = []
         self._file: Any = None
 
     @property
@@ -147,7 +149,7 @@ class FixedRuns:
         order_by_word(codes, ranks, order, ends)
         places = np.flatnonzero(np.diff(ends, prepend=np.int32(0)))
         by_place = np.argsort(ranks)
-        run = _Run(by_place[places].astype(np.int32), ends[places], [], [])
+        run = _SpilledRun(by_place[places].astype(np.int32), ends[places], [], [])
         for i in range(len(self.schema)):
             run.columns.append(self._spill(self._columns[i], order))
             run.present.append(None if self._present[i] is None else self._spill(self._present[i], order))
@@ -222,7 +224,7 @@ class FixedRuns:
         ordered = integers(pa.Array.from_buffers(self.schema.field(i).type, len(values), [None, pa.py_buffer(values)]))
         return [ordered] if present is None else [present.astype(np.int64), np.where(present, ordered, 0)]
 
-    def _read(self, i: int, ranges: list[tuple[_Run, int, int]], count: int) -> tuple[Any, Any]:
+    def _read(self, i: int, ranges: list[tuple[_SpilledRun, int, int]], count: int) -> tuple[Any, Any]:
         """Read ranges of one column; return the values and their validity (None if no value is null)."""
         values = np.empty(count, self._kinds[i])
         has_present = any(run.present[i] is not None for run, *_ in ranges)
@@ -261,7 +263,7 @@ class FixedRuns:
         )
 
 
-def _places(words: Words) -> Any:
+def _places(words: ColumnDictionary) -> Any:
     """Return each word's rank, indexed by code + 1. Null is at index 0 and has rank 0."""
     ranks = words.rank() if len(words.words) else np.empty(0, np.int64)
     return np.concatenate((np.zeros(1, np.int64), ranks)).astype(np.int32)

@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 
 from tiering.errors import SchemaMismatch
 from tiering.stores.arrow.buffers import numbers, valid_of, values_of, with_nulls
-from tiering.stores.parquet.keys import Words, integers, is_rankable, is_variable, order_rows, storage
+from tiering.stores.parquet.keys import ColumnDictionary, integers, is_rankable, is_variable, order_rows, storage
 from tiering.stores.parquet.runs import FixedRuns, suits
 
 _RUN_BYTES = 8 << 20
@@ -39,12 +39,12 @@ class SortedRows:
 
     def __init__(self, schema: pa.Schema, sort: Sequence[str], scratch: Path | None = None) -> None:
         self.schema, self.sort, self._scratch = schema, tuple(sort), scratch
-        self.words = {f.name: Words() for f in schema if f.type == pa.string()}
+        self.words = {f.name: ColumnDictionary() for f in schema if f.type == pa.string()}
         self.row_count = 0
         self.text_bytes = 0
         self._batches: list[pa.RecordBatch] = []
         self._batch_bytes = 0
-        self._runs: list[_Run] = []
+        self._runs: list[_SortedRun] = []
         self._fast_path = FixedRuns(schema, sort, self.words, scratch) if suits(schema, sort) else None
 
     @property
@@ -97,10 +97,10 @@ class SortedRows:
         self._batches, self._batch_bytes = [], 0
         keys = self._keys(table, range(0, table.num_rows, _BLOCK_ROWS))
         if is_last and not self._runs:
-            self._runs.append(_Run(keys, table))  # the only run needs no file
+            self._runs.append(_SortedRun(keys, table))  # the only run needs no file
         else:
             file = tempfile.TemporaryFile(dir=self._scratch, prefix="tiering-sort-")  # noqa: SIM115 - the run closes it
-            self._runs.append(_Run(keys, _spill(table, file), file))
+            self._runs.append(_SortedRun(keys, _spill(table, file), file))
         del table
         release_memory()
 
@@ -220,7 +220,7 @@ def release_memory() -> None:
     pa.default_memory_pool().release_unused()
 
 
-class _Run:
+class _SortedRun:
     """One sorted run, in memory or in a file, read once sequentially in blocks."""
 
     def __init__(self, keys: list[tuple[Any, ...]], source: Any, file: BinaryIO | None = None) -> None:

@@ -17,7 +17,7 @@ from tiering.sql import LEDGER_VERSION
 from tiering.stores.activity import current, note_call
 from tiering.stores.login import log_in
 from tiering.stores.postgres import sessions
-from tiering.stores.postgres.pool import Pool
+from tiering.stores.postgres.pool import ConnectionPool
 
 # Every session uses the same settings, so that text forms and hashes of values do not depend on the client.
 SESSION = {
@@ -147,7 +147,7 @@ class Postgres:
     def __init__(self, url: SecretStr, name: str) -> None:
         self.name = name
         self.url = url
-        self._pool = Pool(self._connect)
+        self._pool = ConnectionPool(self._connect)
         self._is_server = False
         self._activity = current.get()  # the run that uses it, which the threads of its steps do not know
 

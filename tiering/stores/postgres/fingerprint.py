@@ -25,7 +25,7 @@ from tiering.model import FINGERPRINT_VERSION, Column, ColumnPrint, Fingerprint,
 from tiering.stores.pipe import map_behind
 from tiering.stores.postgres.connection import fetch_one, names
 from tiering.stores.postgres.copy import hash_kernels as kernel
-from tiering.stores.postgres.copy.matrix import Matrix
+from tiering.stores.postgres.copy.matrix import ColumnMatrix
 from tiering.stores.postgres.copy.read import Relation, as_text, identify
 
 _MODULUS = 1 << 64
@@ -204,7 +204,11 @@ def fingerprint_batches(
     is_key = np.array([c.name in key for c in columns], np.bool_)
 
     def hash_part(rows: pa.RecordBatch) -> tuple[int, Any, Any]:
-        part, counts, sums = Matrix(rows, columns), np.zeros(len(columns), np.int64), np.zeros(len(columns), np.uint64)
+        part, counts, sums = (
+            ColumnMatrix(rows, columns),
+            np.zeros(len(columns), np.int64),
+            np.zeros(len(columns), np.uint64),
+        )
         kernel.hash_rows(version, kinds, scales, keys, is_key, part.values, part.extra, part.state, counts, sums)
         return part.row_count, counts, sums
 

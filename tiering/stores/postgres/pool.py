@@ -18,7 +18,7 @@ IDLE_MAX, OPEN_MAX = 4, 20
 _IS_WRITABLE = "SELECT NOT pg_is_in_recovery() AND current_setting('default_transaction_read_only') = 'off'"
 
 
-class Pool:
+class ConnectionPool:
     """At most OPEN_MAX connections in use for transactions, and IDLE_MAX kept open between uses.
 
     Args:

@@ -16,7 +16,7 @@ from tiering.stores.postgres.connection import execute, fetch, fetch_value
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
+class RowSecurityPolicy:
     """A policy that applies to SELECT.
 
     Attributes:
@@ -46,7 +46,7 @@ class RowSecurity:
     is_forced: bool = False
     binds_owner: bool = False
     digest: str = ""
-    policies: tuple[Policy, ...] = ()
+    policies: tuple[RowSecurityPolicy, ...] = ()
 
 
 _FLAGS = """SELECT relforcerowsecurity, rolsuper OR rolbypassrls, current_setting('search_path')
@@ -88,7 +88,7 @@ def read_row_security(connection: Connection, dataset: Dataset) -> RowSecurity:
     rows = fetch(connection, _POLICIES, (table,))
     execute(connection, "SELECT set_config('search_path', %s, true)", (path,))
     policies = tuple(
-        Policy(is_permissive, tuple(roles), condition, reads_tables, None if uses_row else tuple(columns))
+        RowSecurityPolicy(is_permissive, tuple(roles), condition, reads_tables, None if uses_row else tuple(columns))
         for is_permissive, roles, condition, reads_tables, uses_row, columns in rows
     )
     return RowSecurity(True, is_forced, is_forced and not owner_bypasses, digest, policies)

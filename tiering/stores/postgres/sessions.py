@@ -23,7 +23,7 @@ from psycopg2.extensions import parse_dsn
 from pydantic import SecretStr
 
 from tiering.errors import StoreUnavailable
-from tiering.stores.activity import Activity, current
+from tiering.stores.activity import RunActivity, current
 
 ANSWER_SECONDS = 10
 STATEMENT_HOURS_MAX = 2
@@ -49,7 +49,7 @@ AnyConnection = TypeVar("AnyConnection", bound=Connection)
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
+class ReachedServer:
     """The server that a connection has reached, of those in its URL."""
 
     url: SecretStr
@@ -61,10 +61,10 @@ class Server:
 
 
 @dataclass(frozen=True, slots=True)
-class Session:
+class OpenSession:
     """An open connection. The inode identifies its socket, whose descriptor is reused once it is closed."""
 
-    server: Server
+    server: ReachedServer
     pid: int
     descriptor: int
     inode: int
@@ -72,7 +72,7 @@ class Session:
 
 
 @dataclass(frozen=True, slots=True)
-class Backend:
+class BackendStatus:
     """What the server says about a session.
 
     Attributes:
@@ -81,21 +81,21 @@ class Backend:
         obstacle: what it waits for, if an operator can remove that.
     """
 
-    server: Server
+    server: ReachedServer
     pid: int
     position: str
     is_working: bool
     obstacle: str
 
 
-def track(connection: AnyConnection, url: SecretStr, owner: Activity | None = None) -> AnyConnection:
+def track(connection: AnyConnection, url: SecretStr, owner: RunActivity | None = None) -> AnyConnection:
     """Record a connection as a session of the current run, or else of `owner`, and return it."""
     activity = current.get() or owner
     if activity is not None and connection not in activity.sessions:
-        server, descriptor = Server(url, connection.info.host, connection.info.port), connection.fileno()
+        server, descriptor = ReachedServer(url, connection.info.host, connection.info.port), connection.fileno()
         pid, inode = connection.get_backend_pid(), os.fstat(descriptor).st_ino
         with _lock:
-            activity.sessions[connection] = Session(server, pid, descriptor, inode, time.monotonic())
+            activity.sessions[connection] = OpenSession(server, pid, descriptor, inode, time.monotonic())
     return connection
 
 
@@ -105,18 +105,18 @@ def refuse_if_stopped(name: str) -> None:
         raise StoreUnavailable("connect", name, "the run was stopped because it made no progress")
 
 
-def inspect(activity: Activity) -> tuple[list[Backend], list[Server]]:
+def inspect(activity: RunActivity) -> tuple[list[BackendStatus], list[ReachedServer]]:
     """Return the backends of a run's sessions, and the servers that did not answer."""
     answers = _ask(_open_sessions(activity), _INSPECT + _OURS)
     backends = [
-        Backend(server, pid, position, is_working, _describe(server, pid, event, blockers))
+        BackendStatus(server, pid, position, is_working, _describe(server, pid, event, blockers))
         for server, rows in answers.items()
         for pid, position, is_working, event, blockers in rows or ()
     ]
     return backends, [server for server, rows in answers.items() if rows is None]
 
 
-def end(activity: Activity) -> None:
+def end(activity: RunActivity) -> None:
     """End a run's sessions. A thread that waits for one of them gets the error of a lost connection."""
     sessions = _open_sessions(activity)
     # A backend that waits for a lock does not notice that its client is gone, and would keep its own locks.
@@ -127,16 +127,16 @@ def end(activity: Activity) -> None:
                 wire.shutdown(socket.SHUT_RDWR)
 
 
-def _open_sessions(activity: Activity) -> list[Session]:
+def _open_sessions(activity: RunActivity) -> list[OpenSession]:
     with _lock:
         return [session for connection, session in activity.sessions.items() if not connection.closed]
 
 
-def _ask(sessions: Sequence[Session], statement: str) -> dict[Server, list[Any] | None]:
+def _ask(sessions: Sequence[OpenSession], statement: str) -> dict[ReachedServer, list[Any] | None]:
     """Run a statement about the sessions on each of their servers. Threads do it, because any of them may hang."""
-    answers: dict[Server, list[Any] | None] = {session.server: None for session in sessions}
+    answers: dict[ReachedServer, list[Any] | None] = {session.server: None for session in sessions}
 
-    def ask(server: Server) -> None:
+    def ask(server: ReachedServer) -> None:
         ours = [session for session in sessions if session.server == server]
         options = {"host": server.host, "port": server.port, "connect_timeout": ANSWER_SECONDS}
         with suppress(psycopg2.Error):
@@ -157,7 +157,7 @@ def _ask(sessions: Sequence[Session], statement: str) -> dict[Server, list[Any] 
     return dict(answers)
 
 
-def _describe(server: Server, pid: int, event: str | None, blockers: Sequence[int]) -> str:
+def _describe(server: ReachedServer, pid: int, event: str | None, blockers: Sequence[int]) -> str:
     if blockers:
         return f"on {server}, backend {pid} waits for a lock of backend {blockers[0]}"
     return f"on {server}, backend {pid} waits for a synchronous standby" if event == "SyncRep" else ""

@@ -54,7 +54,7 @@ end
 
 
 @dataclass(frozen=True, slots=True)
-class Touch:
+class HeatTouch:
     """An access to a dataset and to some of its units (by start time) and symbols.
 
     To record many accesses at once, set `weight`, and optionally give `symbols` as a mapping of symbol → accesses.
@@ -89,7 +89,7 @@ class HeatCounters:
         self._client: Any = None
         # Two locks, so that counting an access never waits for another thread that is connecting.
         self._connecting, self._starting = threading.Lock(), threading.Lock()
-        self._queue: queue.Queue[Touch] = queue.Queue(QUEUE_MAX)
+        self._queue: queue.Queue[HeatTouch] = queue.Queue(QUEUE_MAX)
         self._writer: threading.Thread | None = None
         self._rests_until = 0.0
 
@@ -98,7 +98,7 @@ class HeatCounters:
 
     # -- counting ------------------------------------------------------------------------------------------
 
-    def record(self, touch: Touch) -> None:
+    def record(self, touch: HeatTouch) -> None:
         """Count one access in one round trip.
 
         Raises:
@@ -109,7 +109,7 @@ class HeatCounters:
         with self.client("count access to", touch.dataset) as client:
             client.eval(script, count, *words)
 
-    def command(self, touch: Touch) -> tuple[Any, ...]:
+    def command(self, touch: HeatTouch) -> tuple[Any, ...]:
         """Build the command that counts an access, for callers with their own connection. Validates like `record`."""
         symbols = touch.symbols if isinstance(touch.symbols, Mapping) else dict.fromkeys(touch.symbols, touch.weight)
         weights = {"dataset": touch.weight}
@@ -134,7 +134,7 @@ class HeatCounters:
         if self.url is None or time.monotonic() < self._rests_until:
             return
         with contextlib.suppress(queue.Full):
-            self._queue.put_nowait(Touch(dataset, now, tuple(units), tuple(symbols)))
+            self._queue.put_nowait(HeatTouch(dataset, now, tuple(units), tuple(symbols)))
         with self._starting:
             if self._writer is None:
                 self._writer = threading.Thread(target=self._write, name="heat", daemon=True)

@@ -33,7 +33,7 @@ _UNPACKED_BYTES_MAX = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Minute:
+class MinuteOfReads:
     """One client's reads in one minute, as columns of equal length.
 
     Attributes:
@@ -54,7 +54,7 @@ def pack(at: int, reads: Mapping[tuple[str, int], int]) -> bytes:
     return zlib.compress(msgpack.packb((at, keys, readers, tuple(reads.values()))), 1)
 
 
-def unpack(entry: str, packed: bytes) -> Minute:
+def unpack(entry: str, packed: bytes) -> MinuteOfReads:
     """Decode an entry. Raises CorruptCopy if it is not in this format."""
     try:
         plain = zlib.decompressobj().decompress(packed, _UNPACKED_BYTES_MAX)
@@ -63,7 +63,7 @@ def unpack(entry: str, packed: bytes) -> Minute:
         keys, readers, counts = map(tuple, columns)
         if not len(keys) == len(readers) == len(counts):
             raise ValueError("columns of different lengths")
-        return Minute(entry, int(at), tuple(map(str, keys)), tuple(map(int, readers)), tuple(map(int, counts)))
+        return MinuteOfReads(entry, int(at), tuple(map(str, keys)), tuple(map(int, readers)), tuple(map(int, counts)))
     except (zlib.error, ValueError, TypeError, OverflowError, msgpack.UnpackException) as exc:
         raise errors.CorruptCopy("read", f"{STREAM} {entry}", str(exc) or type(exc).__name__) from exc
 

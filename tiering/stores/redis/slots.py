@@ -21,7 +21,7 @@ from redis.retry import Retry
 from tiering import errors
 from tiering.model.hash_slots import SLOTS
 from tiering.stores.redis.errors import connect_node, redis_mapped
-from tiering.stores.redis.topology import Master, Topology, cluster_nodes, node_url, own_node
+from tiering.stores.redis.topology import ClusterMaster, ClusterTopology, cluster_nodes, node_url, own_node
 
 SLOTS_AT_ONCE = 256
 KEYS_AT_ONCE, KEYS_AT_FIRST = 256, 16
@@ -31,11 +31,11 @@ PAUSE_SECONDS = 0.01
 MIGRATE_MS, REPLICA_MS = 5000, 100
 _STATISTICS = "cluster-slot-stats-enabled"
 
-Move = tuple[int, Master, Master]
+Move = tuple[int, ClusterMaster, ClusterMaster]
 """Slot, source, target."""
 
 
-def read_topology(url: SecretStr, *, with_empty: bool = False) -> Topology:
+def read_topology(url: SecretStr, *, with_empty: bool = False) -> ClusterTopology:
     """Read the topology from a server and, in a cluster, from every master. `with_empty` adds masters without slots.
 
     Raises:
@@ -47,8 +47,8 @@ def read_topology(url: SecretStr, *, with_empty: bool = False) -> Topology:
         version = str(info["redis_version"])
         if not int(info.get("cluster_enabled", 0)):
             parts = urlsplit(url.get_secret_value())
-            only = Master(str(info["run_id"]), parts.hostname or "127.0.0.1", parts.port or 6379, 0, ())
-            return Topology(False, 0, (only,), (), version)
+            only = ClusterMaster(str(info["run_id"]), parts.hostname or "127.0.0.1", parts.port or 6379, 0, ())
+            return ClusterTopology(False, 0, (only,), (), version)
         masters = _masters(client, url, with_empty)
         moving: list[str] = []
         epochs = set()
@@ -56,10 +56,10 @@ def read_topology(url: SecretStr, *, with_empty: bool = False) -> Topology:
             with closing(connect_node(node_url(url, master))) as node:
                 moving += map(str, own_node(node).migrations)
                 epochs.add(int(node.cluster("INFO")["cluster_current_epoch"]))
-        return Topology(True, max(epochs), masters, tuple(moving), version)
+        return ClusterTopology(True, max(epochs), masters, tuple(moving), version)
 
 
-def _masters(client: Any, url: SecretStr, with_empty: bool) -> tuple[Master, ...]:
+def _masters(client: Any, url: SecretStr, with_empty: bool) -> tuple[ClusterMaster, ...]:
     masters = []
     for node in cluster_nodes(client, url):
         is_usable = not node.flags & {"fail", "fail?", "nofailover"}
@@ -67,20 +67,20 @@ def _masters(client: Any, url: SecretStr, with_empty: bool) -> tuple[Master, ...
             if "fail" in node.flags:
                 hint = "Wait for its replica to take over."
                 raise errors.StoreUnavailable("inspect", "Redis", f"master {node.node_id} is down", hint)
-            masters.append(Master(node.node_id, node.host, node.port, node.config_epoch, node.slots))
+            masters.append(ClusterMaster(node.node_id, node.host, node.port, node.config_epoch, node.slots))
     return tuple(sorted(masters, key=lambda master: master.slots))
 
 
-def slot_owners(topology: Topology) -> list[Master | None]:
+def slot_owners(topology: ClusterTopology) -> list[ClusterMaster | None]:
     """List each slot's master."""
-    by_slot: list[Master | None] = [None] * SLOTS
+    by_slot: list[ClusterMaster | None] = [None] * SLOTS
     for master in topology.masters:
         for begin, end in master.slots:
             by_slot[begin : end + 1] = [master] * (end + 1 - begin)
     return by_slot
 
 
-def key_counts(url: SecretStr, topology: Topology, slots: Sequence[int]) -> list[int]:
+def key_counts(url: SecretStr, topology: ClusterTopology, slots: Sequence[int]) -> list[int]:
     """Count the keys in each of the given slots."""
     counts, owners = dict.fromkeys(slots, 0), slot_owners(topology)
     for master in topology.masters:
@@ -91,9 +91,9 @@ def key_counts(url: SecretStr, topology: Topology, slots: Sequence[int]) -> list
 
 
 @contextmanager
-def measuring(url: SecretStr, topology: Topology) -> Iterator[bool]:
+def measuring(url: SecretStr, topology: ClusterTopology) -> Iterator[bool]:
     """Enable per-slot CPU statistics on every master, and yield whether all support them (Redis 8.2 or later)."""
-    before: dict[Master, str | None] = {}
+    before: dict[ClusterMaster, str | None] = {}
     try:
         for master in topology.masters:
             with connected_to(url, master) as node:
@@ -116,7 +116,7 @@ def _counts_cpu(statistics: str) -> bool:
     return bool({"yes", "cpu"} & set(statistics.split()))
 
 
-def microseconds(url: SecretStr, topology: Topology) -> list[int]:
+def microseconds(url: SecretStr, topology: ClusterTopology) -> list[int]:
     """Read each slot's cumulative CPU time."""
     costs = [0] * SLOTS
     for master in topology.masters:
@@ -131,7 +131,7 @@ def microseconds(url: SecretStr, topology: Topology) -> list[int]:
     return costs
 
 
-def unfinished(url: SecretStr, topology: Topology) -> list[Move]:
+def unfinished(url: SecretStr, topology: ClusterTopology) -> list[Move]:
     """List the slot migrations that were started but not finished."""
     moves = {
         slot: (slot, source, target)
@@ -141,7 +141,7 @@ def unfinished(url: SecretStr, topology: Topology) -> list[Move]:
     return list(moves.values())
 
 
-def finish_moves(url: SecretStr, topology: Topology) -> tuple[tuple[int, ...], int]:
+def finish_moves(url: SecretStr, topology: ClusterTopology) -> tuple[tuple[int, ...], int]:
     """Finish open migrations with `move_slots`. Return their slots and the number of keys moved.
 
     Also clears the MIGRATING state that a source keeps if it missed the end of a migration: it would block backups.
@@ -155,7 +155,7 @@ def finish_moves(url: SecretStr, topology: Topology) -> tuple[tuple[int, ...], i
     return tuple(slot for slot, *_ in begun), count
 
 
-def settled_topology(url: SecretStr, *, dry_run: bool = False) -> tuple[Topology, tuple[int, ...], int]:
+def settled_topology(url: SecretStr, *, dry_run: bool = False) -> tuple[ClusterTopology, tuple[int, ...], int]:
     """Finish open migrations (unless `dry_run`). Return the topology with empty masters, and `finish_moves`' result.
 
     Raises:
@@ -171,7 +171,9 @@ def settled_topology(url: SecretStr, *, dry_run: bool = False) -> tuple[Topology
     return topology, finished, keys
 
 
-def _migration_states(url: SecretStr, topology: Topology) -> Iterator[tuple[int, Master, Master, Master]]:
+def _migration_states(
+    url: SecretStr, topology: ClusterTopology
+) -> Iterator[tuple[int, ClusterMaster, ClusterMaster, ClusterMaster]]:
     """Yield each MIGRATING or IMPORTING state: slot, current owner, target, and the master that reports it."""
     by_id, owners = {master.node_id: master for master in topology.masters}, slot_owners(topology)
     for master in topology.masters:
@@ -193,7 +195,7 @@ def move_slots(url: SecretStr, moves: Iterable[Move]) -> int:
     Raises:
         StoreUnavailable: a master does not respond or rejects a command. No data is lost, and all keep serving.
     """
-    by_route: dict[tuple[Master, Master], list[int]] = {}
+    by_route: dict[tuple[ClusterMaster, ClusterMaster], list[int]] = {}
     for slot, source, target in moves:
         by_route.setdefault((source, target), []).append(slot)
     count = 0
@@ -214,7 +216,7 @@ def move_slots(url: SecretStr, moves: Iterable[Move]) -> int:
 class _KeyMigrator:
     """Migrates keys between two masters, adapting the batch size to keep the source's pauses short."""
 
-    def __init__(self, from_node: Any, target: Master, login: Sequence[str]) -> None:
+    def __init__(self, from_node: Any, target: ClusterMaster, login: Sequence[str]) -> None:
         self._from_node, self._at_once = from_node, KEYS_AT_FIRST
         self._has_replica = int(from_node.info("replication")["connected_slaves"]) > 0
         # REPLACE: an interrupted MIGRATE can leave a key on both masters, and the source's value is the valid one.
@@ -260,7 +262,7 @@ def _take(left: dict[int, int], at_once: int) -> list[tuple[int, int]]:
     return parts
 
 
-def _hand_over(from_node: Any, to_node: Any, slots: Sequence[int], target: Master) -> None:
+def _hand_over(from_node: Any, to_node: Any, slots: Sequence[int], target: ClusterMaster) -> None:
     """Assign slots to the target, on the target first, so that they are served at all times.
 
     The target broadcasts every assignment of an importing slot, and each node then blocks to save its configuration.
@@ -303,7 +305,7 @@ def _login(url: SecretStr) -> tuple[str, ...]:
 
 
 @contextmanager
-def connected_to(url: SecretStr, master: Master) -> Iterator[Any]:
+def connected_to(url: SecretStr, master: ClusterMaster) -> Iterator[Any]:
     """Open a single connection to a master, and translate driver exceptions."""
     with redis_mapped("query", f"Redis {master.address}"):
         client = Redis.from_url(

@@ -32,7 +32,7 @@ _PROVIDER_HINT = "Use the provider's snapshots, and remove `redis` from the poli
 
 
 @dataclass
-class Snapshot:
+class RdbSnapshot:
     """A snapshot's replication offset, key count and count of keys with a TTL. Complete once the stream has ended."""
 
     offset: int
@@ -41,7 +41,7 @@ class Snapshot:
 
 
 @contextmanager
-def snapshot(url: SecretStr, subject: str) -> Iterator[tuple[Snapshot, io.BufferedReader]]:
+def snapshot(url: SecretStr, subject: str) -> Iterator[tuple[RdbSnapshot, io.BufferedReader]]:
     """Request a snapshot from a master and stream it. Reading the stream to its end verifies that it is complete.
 
     Raises:
@@ -59,7 +59,7 @@ def snapshot(url: SecretStr, subject: str) -> Iterator[tuple[Snapshot, io.Buffer
             match = re.fullmatch(r"FULLRESYNC \w+ (-?\d+)", reply)
             if not match:
                 raise errors.StoreUnavailable("copy", subject, f"unexpected reply to PSYNC: {reply!r}")
-            info = Snapshot(int(match[1]))
+            info = RdbSnapshot(int(match[1]))
             try:
                 stream = _Rdb(file, info, subject)
             except errors.StoreUnavailable:
@@ -98,7 +98,7 @@ def _reject_field_expiry(url: SecretStr, subject: str) -> None:
 class _Rdb(io.RawIOBase):
     """The RDB payload of a replication stream, either length-prefixed or terminated by a 40-byte marker."""
 
-    def __init__(self, file: IO[bytes], info: Snapshot, subject: str) -> None:
+    def __init__(self, file: IO[bytes], info: RdbSnapshot, subject: str) -> None:
         super().__init__()
         self._file, self._info, self._subject = file, info, subject
         line = file.readline()

@@ -15,7 +15,7 @@ from pydantic import SecretStr
 from tiering.model.hash_slots import Slots
 
 
-class Migration(NamedTuple):
+class SlotMigration(NamedTuple):
     """A slot that a node is migrating to a peer (direction `>`) or importing from one (`<`)."""
 
     slot: int
@@ -27,7 +27,7 @@ class Migration(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class ClusterNode:
     """One line of `CLUSTER NODES`. A master's `master_id` is `-`; only the queried node lists its `migrations`."""
 
     node_id: str
@@ -38,7 +38,7 @@ class Node:
     config_epoch: int
     is_connected: bool
     slots: Slots
-    migrations: tuple[Migration, ...]
+    migrations: tuple[SlotMigration, ...]
 
     @property
     def is_passive(self) -> bool:
@@ -47,7 +47,7 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
-class Master:
+class ClusterMaster:
     """A cluster master, or a standalone server, whose `node_id` is its run ID and whose `slots` are empty."""
 
     node_id: str
@@ -68,12 +68,12 @@ class Master:
 
 
 @dataclass(frozen=True, slots=True)
-class Topology:
+class ClusterTopology:
     """A cluster's masters, ordered by first slot. `moving` lists open slot migrations in `CLUSTER NODES` notation."""
 
     is_cluster: bool
     epoch: int
-    masters: tuple[Master, ...]
+    masters: tuple[ClusterMaster, ...]
     moving: tuple[str, ...]
     version: str
 
@@ -83,7 +83,7 @@ class Topology:
         return sum(master.slot_count for master in self.masters)
 
 
-def parse_nodes(reply: str, url: SecretStr | None = None) -> list[Node]:
+def parse_nodes(reply: str, url: SecretStr | None = None) -> list[ClusterNode]:
     """Parse the reply to `CLUSTER NODES`.
 
     `url` is that of the queried node. With TLS, announced hostnames replace IP addresses, because certificates name
@@ -97,7 +97,7 @@ def parse_nodes(reply: str, url: SecretStr | None = None) -> list[Node]:
         ip, _, port = endpoint.partition("@")[0].rpartition(":")
         ranges = [entry.split("-") for entry in entries if not entry.startswith("[")]
         migrations = re.findall(r"\[(\d+)-([<>])-(\w+)\]", line)
-        node = Node(
+        node = ClusterNode(
             node_id=node_id,
             host=hostname if hostname and queried.scheme == "rediss" else ip.strip("[]") or queried.hostname or "",
             port=int(port),
@@ -106,24 +106,24 @@ def parse_nodes(reply: str, url: SecretStr | None = None) -> list[Node]:
             config_epoch=int(epoch),
             is_connected=link == "connected",
             slots=tuple((int(ends[0]), int(ends[-1])) for ends in ranges),
-            migrations=tuple(Migration(int(slot), direction, peer) for slot, direction, peer in migrations),
+            migrations=tuple(SlotMigration(int(slot), direction, peer) for slot, direction, peer in migrations),
         )
         nodes.append(node)
     return nodes
 
 
-def cluster_nodes(client: Any, url: SecretStr | None = None) -> list[Node]:
+def cluster_nodes(client: Any, url: SecretStr | None = None) -> list[ClusterNode]:
     """List the nodes that one node knows. `client` must decode responses; `url` is as in `parse_nodes`."""
     # Two arguments bypass redis-py's parser, which keeps only one node per address.
     return parse_nodes(client.execute_command("CLUSTER", "NODES"), url)
 
 
-def own_node(client: Any) -> Node:
+def own_node(client: Any) -> ClusterNode:
     """Return a node's own line of `CLUSTER NODES`."""
     return next(node for node in cluster_nodes(client) if "myself" in node.flags)
 
 
-def node_url(url: SecretStr, node: Node | Master) -> SecretStr:
+def node_url(url: SecretStr, node: ClusterNode | ClusterMaster) -> SecretStr:
     """Return a node's URL, with the credentials and options of the cluster's `url`."""
     parts = urlsplit(url.get_secret_value())
     login, at_sign, _ = parts.netloc.rpartition("@")

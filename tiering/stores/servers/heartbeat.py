@@ -23,7 +23,7 @@ from pymongo.errors import BulkWriteError
 from tiering import errors
 from tiering.model.recovery import Beat
 from tiering.stores.limits import fetch_bytes, parse_json
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import is_known_id, mapped
 from tiering.stores.ports import ObjectStore
 from tiering.stores.postgres.connection import Postgres, execute, fetch
@@ -126,7 +126,7 @@ class MongoBeats:
     """The collection `tiering_heartbeat`."""
 
     name: str
-    database: Documents
+    database: MongoDatabase
     every: timedelta = timedelta(seconds=1)
 
     def append(self, beats: Sequence[Beat]) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 
-from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.postgres.connection import Postgres, fetch
 
@@ -61,7 +61,7 @@ def postgres_shape(database: Postgres) -> dict[str, str]:
     return shape
 
 
-def mongo_shape(database: Documents) -> dict[str, str]:
+def mongo_shape(database: MongoDatabase) -> dict[str, str]:
     """Describe the collections and indexes of one database. A TTL index has an additional `ttl` entry."""
     shape: dict[str, str] = {}
     with mapped("describe", database.name):

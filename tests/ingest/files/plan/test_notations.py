@@ -14,7 +14,7 @@ import pytest
 from tests.seeds import choose_seed
 from tiering import errors
 from tiering.ingest.files.plan import dates, names, numbers
-from tiering.ingest.files.plan.values import Notation, Problems, read_numbers
+from tiering.ingest.files.plan.values import Notation, ParseProblems, read_numbers
 from tiering.ingest.files.plan.zones import parse_zone, require_zone
 
 ROUNDS = 300
@@ -47,7 +47,7 @@ def test_dates_of_daily_bars_round_trip(form: str, chance: random.Random) -> Non
         days = [day for n in range(chance.randrange(8, 60)) if (day := first + timedelta(days=n)).weekday() < 5]
         days = [day for day in days if day.year == first.year] or [first]
         texts = [DATE_FORMS[form](day) for day in days]
-        evidence = dates.Evidence()
+        evidence = dates.DateOrderEvidence()
         evidence.add(texts)
         if len(days) < 8:
             continue  # too few dates may be ambiguous
@@ -58,7 +58,7 @@ def test_dates_of_daily_bars_round_trip(form: str, chance: random.Random) -> Non
 def test_date_order_is_not_guessed_from_one_date(chance: random.Random) -> None:
     for _ in range(ROUNDS):
         day, month = chance.randrange(1, 13), chance.randrange(1, 13)
-        evidence = dates.Evidence()
+        evidence = dates.DateOrderEvidence()
         evidence.add([f"{day:02}/{month:02}/2024"])
         if day == month:
             assert dates.parse_timestamp(f"{day}/{month}/2024", evidence.choose({"1d"})).local.month == month
@@ -121,7 +121,7 @@ def test_invalid_numbers_are_rejected(text: str) -> None:
 
 def test_decimal_separator_is_inferred_or_reported_as_ambiguous() -> None:
     def choose(*texts: str, separator: str = ",") -> str:
-        evidence = numbers.Evidence()
+        evidence = numbers.DecimalEvidence()
         evidence.add(texts)
         return evidence.choose(separator)
 
@@ -139,7 +139,7 @@ def test_float32_noise_is_removed(chance: random.Random) -> None:
     for _ in range(ROUNDS):
         prices = [f"{chance.randrange(100, 10**7) / 100:.2f}" for _ in range(5)] + ["10.11"]
         texts = pa.array([repr(float(np.float32(price))) for price in prices] + ["nan", None])
-        read = read_numbers(texts, pa.array(range(8)), "close", "numeric(18,8)", Notation("."), 1, Problems())
+        read = read_numbers(texts, pa.array(range(8)), "close", "numeric(18,8)", Notation("."), 1, ParseProblems())
         assert [text and Decimal(text) for text in read.to_pylist()] == [*map(Decimal, prices), None, None]
 
 

@@ -61,7 +61,7 @@ class DayReads:
         return self.key[begin:end], self.reader[begin:end]
 
 
-class Habits:
+class ReadHabits:
     """The feature state. `symbol_of` maps keys to symbol numbers; readers are numbered from 0. Not thread-safe."""
 
     def __init__(self, symbol_of: Ints, readers: int) -> None:
@@ -204,7 +204,7 @@ class Habits:
         return {name: getattr(self, name) for name in self.KEPT}
 
     @classmethod
-    def restored(cls, arrays: Mapping[str, NDArray[Any]]) -> Habits:
+    def restored(cls, arrays: Mapping[str, NDArray[Any]]) -> ReadHabits:
         """Rebuild habits from the result of `arrays`.
 
         Raises:

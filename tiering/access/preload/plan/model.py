@@ -24,7 +24,7 @@ LOADS_MIN = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Prediction:
+class KeyPrediction:
     """A cache key that is likely to be read within its TTL if it is loaded now.
 
     Attributes:
@@ -37,7 +37,7 @@ class Prediction:
 
 
 @dataclass(frozen=True, slots=True)
-class Model:
+class PreloadModel:
     """Decision trees as arrays, one row per tree. A node that is its own left child is a leaf.
 
     Attributes:
@@ -82,7 +82,7 @@ class Model:
         return {field.name: getattr(self, field.name) for field in fields(self)}
 
     @classmethod
-    def restored(cls, arrays: Mapping[str, NDArray[Any]]) -> Model:
+    def restored(cls, arrays: Mapping[str, NDArray[Any]]) -> PreloadModel:
         """Rebuild a model from the result of `arrays`.
 
         Raises:
@@ -117,7 +117,7 @@ def is_absent(features: Floats) -> Flags:
 
 
 @dataclass(frozen=True, slots=True)
-class Scores:
+class ModelScores:
     """The precision of a model and of two baselines on held-out days, each choosing the same number of keys.
 
     Attributes:
@@ -136,7 +136,7 @@ def simple_rules(features: Floats) -> tuple[Floats, Floats]:
     return features[:, FREQUENCY] * features[:, LIFE], -features[:, RECENCY]
 
 
-def rejection_reason(scores: Scores) -> str:
+def rejection_reason(scores: ModelScores) -> str:
     """Return why a model must not be deployed, or an empty string."""
     if scores.loads < LOADS_MIN:
         return f"it predicted only {plural(scores.loads, 'key')}, and {LOADS_MIN} are needed to evaluate it"

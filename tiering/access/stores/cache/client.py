@@ -25,11 +25,11 @@ from tiering.access.stores.cache.entries import (
     TAKE_SCRIPT,
     UNFENCE_SCRIPT,
     CacheEntry,
-    Lease,
-    Script,
+    FillLease,
+    LuaScript,
     unpack,
 )
-from tiering.access.stores.cache.servers import Servers
+from tiering.access.stores.cache.servers import CacheServers
 
 FILL_SECONDS = 1.0
 """The timeout of a fill. Callers that already have the value do not wait for it."""
@@ -46,7 +46,7 @@ CommandBuilder = Callable[[ServerConnection], tuple[Any, ...]]
 """Builds a command for the connection that will send it, because values carry that server's stamp."""
 
 
-class Cache:
+class CacheClient:
     """The cache at one URL. Connects lazily, and is bound to one event loop.
 
     Args:
@@ -57,7 +57,7 @@ class Cache:
     """
 
     def __init__(self, url: SecretStr | None, epoch: int = 0, *, copied: bool = False) -> None:
-        self._servers = Servers(url, epoch)
+        self._servers = CacheServers(url, epoch)
         self._is_copied = copied
 
     def __repr__(self) -> str:
@@ -117,7 +117,7 @@ class Cache:
         return [entry for entry in entries if entry is not None]
 
     async def acquire(
-        self, key: str, lease: Lease, milliseconds: int, seconds: float = CALL_SECONDS
+        self, key: str, lease: FillLease, milliseconds: int, seconds: float = CALL_SECONDS
     ) -> CacheEntry | None:
         """Acquire the lease on a missing key and return None, or else return the key's entry.
 
@@ -141,7 +141,7 @@ class Cache:
             return None if swapped else await self.get(key, seconds)
         return entry
 
-    async def take_over(self, key: str, lease: Lease, milliseconds: int, left: int) -> bool:
+    async def take_over(self, key: str, lease: FillLease, milliseconds: int, left: int) -> bool:
         """Take over a lease with at most `left` milliseconds of TTL remaining. Its holder is stalled or dead."""
 
         def words(server: ServerConnection) -> tuple[Any, ...]:
@@ -277,7 +277,7 @@ class Cache:
         """Return a key's master according to the cached slot map. Raises like `get`."""
         return await self._servers.find(key, seconds)
 
-    async def _eval(self, script: Script, key: str, arguments: CommandBuilder, seconds: float) -> Any:
+    async def _eval(self, script: LuaScript, key: str, arguments: CommandBuilder, seconds: float) -> Any:
         """Run a script with EVALSHA. On NOSCRIPT, load the scripts and retry once with EVAL."""
         server, reply = await self._run(
             key, lambda server: ("EVALSHA", script.sha, 1, key, *arguments(server)), seconds, is_raw=True
@@ -291,7 +291,7 @@ class Cache:
             raise errors.StoreUnavailable("change", key, str(reply), "See the Redis log.")
         return reply
 
-    async def _eval_many(self, script: Script, requests: Sequence[tuple[str, CommandBuilder]]) -> list[Any]:
+    async def _eval_many(self, script: LuaScript, requests: Sequence[tuple[str, CommandBuilder]]) -> list[Any]:
         """Run a script for many keys in one round trip per server. Keys that fail are retried individually."""
         seconds = 2 * CALL_SECONDS
         if len(requests) == 1:

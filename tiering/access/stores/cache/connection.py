@@ -20,7 +20,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering import errors
-from tiering.access.stores.breaker import Breaker
+from tiering.access.stores.breaker import CircuitBreaker
 from tiering.access.stores.cache.entries import FENCE_SECONDS
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.stores.login import log_in_async
@@ -43,7 +43,7 @@ _HINT = "Check Redis with `tiering stack status`."
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
+class RedisAddress:
     """A server's address and credentials."""
 
     host: str
@@ -59,7 +59,7 @@ class Address:
 
 
 @dataclass(slots=True)
-class _Pending:
+class _PendingRequest:
     """A request that awaits `count` replies."""
 
     future: asyncio.Future[Any]
@@ -72,17 +72,17 @@ class _Pending:
 class ServerConnection(asyncio.Protocol):
     """A connection that opens on demand, reconnects, and loads `scripts` first. Bound to one event loop."""
 
-    def __init__(self, address: Address, epoch: int = 0, scripts: Sequence[bytes] = ()) -> None:
+    def __init__(self, address: RedisAddress, epoch: int = 0, scripts: Sequence[bytes] = ()) -> None:
         self.address = address
         self._scripts = scripts
-        self.breaker = Breaker()
+        self.breaker = CircuitBreaker()
         self.stamp = bytes(STAMP_BYTES)
         self._incarnation = b"\0\0\0\0"
         self._epoch = epoch
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.WriteTransport | None = None
         self._reader = hiredis.Reader()
-        self._pending: deque[_Pending] = deque()
+        self._pending: deque[_PendingRequest] = deque()
         self._out: list[bytes] = []
         self._opening: asyncio.Task[None] | None = None
         self._watch: asyncio.TimerHandle | None = None
@@ -167,7 +167,7 @@ class ServerConnection(asyncio.Protocol):
             self._was_idle = not self._pending
             self._loop.call_soon(self._flush)
         self._out.append(packed)
-        self._pending.append(_Pending(future, count, now, now + seconds))
+        self._pending.append(_PendingRequest(future, count, now, now + seconds))
         if self._watch is None:
             self._arm(now, seconds)
         elif now + seconds < self._watch_at - LATE_SECONDS:

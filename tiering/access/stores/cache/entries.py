@@ -35,15 +35,15 @@ VALUE, NOTHING, LEASE, FENCE = b"V", b"N", b"L", b"F"
 
 
 @dataclass(frozen=True, slots=True)
-class Script:
+class LuaScript:
     """A Lua script and its SHA-1, for EVALSHA."""
 
     text: bytes
     sha: bytes
 
 
-def _script(text: str) -> Script:
-    return Script(text.encode(), sha1(text.encode(), usedforsecurity=False).hexdigest().encode())
+def _script(text: str) -> LuaScript:
+    return LuaScript(text.encode(), sha1(text.encode(), usedforsecurity=False).hexdigest().encode())
 
 
 FENCE_SCRIPT = _script("""
@@ -123,7 +123,7 @@ def new_token() -> bytes:
     return secrets.token_bytes(TOKEN_BYTES)
 
 
-class Lease:
+class FillLease:
     """The right to fill one key, valid only on the server and in the epoch where it was acquired.
 
     Attributes:

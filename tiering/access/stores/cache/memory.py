@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tiering import errors
-from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.connection import ServerConnection
 from tiering.access.stores.cache.entries import HEADER_BYTES, VALUE, CacheEntry, unpack
 
@@ -40,7 +40,7 @@ class ServerMemory:
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class CacheEntryInfo:
     """A key's location, size and freshness.
 
     Attributes:
@@ -53,7 +53,7 @@ class Entry:
     fresh_until: float = 0.0
 
 
-async def read_memory(cache: Cache, *, with_idle: bool = True) -> list[ServerMemory]:
+async def read_memory(cache: CacheClient, *, with_idle: bool = True) -> list[ServerMemory]:
     """Read every master's memory use. `with_idle` also samples the idle fraction of masters that are over half full.
 
     Raises:
@@ -96,7 +96,7 @@ async def _cold_share(server: ServerConnection, which: str, policy: str) -> floa
     return cold / total if total else 0.0
 
 
-async def measure_entries(cache: Cache, keys: Sequence[str]) -> list[Entry]:
+async def measure_entries(cache: CacheClient, keys: Sequence[str]) -> list[CacheEntryInfo]:
     """Read the server, size and freshness of entries without their values, in one round trip per server.
 
     A key that is being migrated counts as absent. Raises like `read_memory`.
@@ -104,7 +104,7 @@ async def measure_entries(cache: Cache, keys: Sequence[str]) -> list[Entry]:
     groups: dict[ServerConnection, list[int]] = {}
     for place, key in enumerate(keys):
         groups.setdefault(await cache.master_of(key, TIMEOUT_SECONDS), []).append(place)
-    entries = [Entry("")] * len(keys)
+    entries = [CacheEntryInfo("")] * len(keys)
 
     async def measure(server: ServerConnection, places: list[int]) -> None:
         for begin in range(0, len(places), AT_ONCE):
@@ -122,8 +122,8 @@ def _entry_commands(key: str) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
     return ("GETRANGE", key, 0, HEADER_BYTES - 1), ("MEMORY", "USAGE", key)
 
 
-def _entry(server: ServerConnection, header: Any, size: Any) -> Entry:
+def _entry(server: ServerConnection, header: Any, size: Any) -> CacheEntryInfo:
     held = unpack(header, server.stamp) if type(header) is bytes else CacheEntry(b"")
     if held.state != VALUE or not held.fresh_until or type(size) is not int:
-        return Entry(str(server.address))
-    return Entry(str(server.address), size, held.fresh_until)
+        return CacheEntryInfo(str(server.address))
+    return CacheEntryInfo(str(server.address), size, held.fresh_until)

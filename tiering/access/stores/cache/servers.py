@@ -16,7 +16,7 @@ from pydantic import SecretStr
 from redis.asyncio.connection import parse_url
 
 from tiering import errors
-from tiering.access.stores.cache.connection import CALL_SECONDS, Address, ServerConnection, ignore_failure
+from tiering.access.stores.cache.connection import CALL_SECONDS, RedisAddress, ServerConnection, ignore_failure
 from tiering.access.stores.cache.entries import SCRIPTS
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.model.hash_slots import SLOTS, slot_of
@@ -27,7 +27,7 @@ MAP_SECONDS = 0.05
 """The minimum interval between reloads of the slot map."""
 
 
-class Servers:
+class CacheServers:
     """The connections to the servers at one URL. Takes `Cache`'s arguments, and is bound to one event loop.
 
     Attributes:
@@ -172,14 +172,14 @@ class Servers:
             server.close()
 
 
-def _address(url: SecretStr) -> Address:
+def _address(url: SecretStr) -> RedisAddress:
     hint = "Write redis://:password@host:port/0."
     try:
         parts = parse_url(url.get_secret_value())
     except ValueError:  # its message may quote the URL with the password
         raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "malformed", hint) from None
     password = parts.get("password")
-    return Address(
+    return RedisAddress(
         host=parts.get("host", "127.0.0.1"),
         port=int(parts.get("port", 6379)),
         password=part_of(url, lambda text: str(parse_url(text).get("password") or "")) if password else None,

@@ -44,7 +44,7 @@ _BEGIN = f"""UPDATE tiering.access_epoch
             RETURNING {_EPOCH}, {_DISTRUST}"""
 
 
-class Trust:
+class CacheTrust:
     """This client's view of the epoch. Start it once, in the client's event loop.
 
     Args:

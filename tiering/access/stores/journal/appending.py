@@ -42,13 +42,13 @@ Done = Callable[[int, errors.TieringError | None], None]
 
 
 @dataclass(frozen=True, slots=True)
-class _Waiting:
+class _PendingAppend:
     number: int
     payload: bytes
     done: Done
 
 
-class Journal:
+class WriteJournal:
     """A journal directory held by this process. Bound to one event loop; a background thread does the writing.
 
     Attributes:
@@ -65,7 +65,7 @@ class Journal:
         self._file_bytes = 0
         self._next = 1
         self.is_long = False
-        self._queue: queue.SimpleQueue[list[_Waiting] | None] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[list[_PendingAppend] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -90,7 +90,7 @@ class Journal:
         if self._thread is None:
             self._thread = threading.Thread(target=self._write, name="journal", daemon=True)
             self._thread.start()
-        self._queue.put([_Waiting(number, payload, done) for number, payload in enumerate(payloads, first)])
+        self._queue.put([_PendingAppend(number, payload, done) for number, payload in enumerate(payloads, first)])
 
     def _write(self) -> None:
         while True:
@@ -111,7 +111,7 @@ class Journal:
             if None in group:
                 return
 
-    def _put(self, records: list[_Waiting]) -> None:
+    def _put(self, records: list[_PendingAppend]) -> None:
         begin, head = self._file_bytes, b""
         try:
             if self._file is None or self._file_bytes > SEGMENT_BYTES:
@@ -214,7 +214,7 @@ class Journal:
             self._lock = None
 
 
-def _blocks(head: bytes, records: Sequence[_Waiting]) -> Iterator[bytes]:
+def _blocks(head: bytes, records: Sequence[_PendingAppend]) -> Iterator[bytes]:
     """Serialize records into blocks of about BLOCK_BYTES."""
     block, size = [head], 0
     for record in records:
@@ -227,7 +227,7 @@ def _blocks(head: bytes, records: Sequence[_Waiting]) -> Iterator[bytes]:
         yield b"".join(block)
 
 
-def _acknowledge(records: list[_Waiting], problem: errors.TieringError | None) -> None:
+def _acknowledge(records: list[_PendingAppend], problem: errors.TieringError | None) -> None:
     for record in records:
         record.done(record.number, problem)
 
@@ -240,7 +240,7 @@ def _sync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
-def open_journals(root: Path) -> list[Journal]:
+def open_journals(root: Path) -> list[WriteJournal]:
     """Take over every unlocked journal under `root`, or create one. New records go to the first.
 
     A journal written by a newer version of this library is left for a client that can read it.
@@ -266,7 +266,7 @@ def open_journals(root: Path) -> list[Journal]:
     return journals
 
 
-def _take(directory: Path) -> Journal | None:
+def _take(directory: Path) -> WriteJournal | None:
     """Lock a journal directory. Return None if a running process holds it or its format is unknown."""
     descriptor = os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o600)
     try:
@@ -284,4 +284,4 @@ def _take(directory: Path) -> Journal | None:
         log.error("journal %s is skipped: %s", directory.name, problem)
         os.close(descriptor)
         return None
-    return Journal(directory, descriptor)
+    return WriteJournal(directory, descriptor)

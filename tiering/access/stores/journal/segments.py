@@ -25,7 +25,7 @@ _SEARCHED_TIMES = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Segment:
+class JournalSegment:
     """A parsed segment.
 
     Attributes:
@@ -51,19 +51,19 @@ def is_ours(path: Path) -> bool:
         return FORMAT.startswith(file.read(len(FORMAT)))
 
 
-def read_segment(data: bytes) -> Segment:
+def read_segment(data: bytes) -> JournalSegment:
     """Parse a segment."""
     records: list[tuple[int, bytes]] = []
     damaged: list[int] = []
-    at, search = len(FORMAT), _Search(data, _SEARCHED_TIMES * len(data))
+    at, search = len(FORMAT), _RecordSearch(data, _SEARCHED_TIMES * len(data))
     if len(data) < at:
-        return Segment([], 0 if data else None, [])
+        return JournalSegment([], 0 if data else None, [])
     while at < len(data):
         record = _record_at(data, at)
         if record is None:
             following = search.next_record(at + 1)
             if following is None and _is_torn(data, at):
-                return Segment(records, at, damaged)
+                return JournalSegment(records, at, damaged)
             damaged.append(at)
             if following is None:
                 break
@@ -71,7 +71,7 @@ def read_segment(data: bytes) -> Segment:
             continue
         records.append(record)
         at += HEAD_BYTES + len(record[1])
-    return Segment(records, None, damaged)
+    return JournalSegment(records, None, damaged)
 
 
 def _head_at(data: bytes, at: int) -> tuple[int, int, int] | None:
@@ -93,7 +93,7 @@ def _record_at(data: bytes, at: int) -> tuple[int, bytes] | None:
 
 
 @dataclass(slots=True)
-class _Search:
+class _RecordSearch:
     """Searches for intact records after damage, checksumming at most `left` bytes in total.
 
     Without a limit the search would be quadratic, since each of a million headers could claim the rest of the segment.

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
 
-from tiering.backup.plan.wal import END, Target, TargetKind, find_gaps, refuse_holes, refuse_late
+from tiering.backup.plan.wal import END, RecoveryTarget, TargetKind, find_gaps, refuse_holes, refuse_late
 from tiering.backup.postgres.wal.archive import LogArchive, write_private
 from tiering.backup.stores.postgres.programs import PgTools, WalRecord
 from tiering.backup.stores.postgres.wal import segment_name
@@ -26,7 +26,7 @@ _NAMED_BY = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Commit:
+class CommitRecord:
     """A commit record next to a recovery's stop point."""
 
     lsn: int
@@ -38,7 +38,7 @@ class Commit:
 
 
 @dataclass(frozen=True, slots=True)
-class Boundary:
+class RecoveryBoundary:
     """The point at which a recovery stops.
 
     Attributes:
@@ -50,12 +50,12 @@ class Boundary:
 
     stop: int
     beyond: int
-    included: Commit | None
-    excluded: Commit | None
+    included: CommitRecord | None
+    excluded: CommitRecord | None
 
 
 @dataclass
-class Scan:
+class WalScan:
     """A search along one timeline path. Segments are fetched into a private directory."""
 
     archive: LogArchive
@@ -66,12 +66,14 @@ class Scan:
     _searched: int = field(default=END, init=False)
 
     @contextmanager
-    def along(self, timeline: int) -> Iterator[Scan]:
+    def along(self, timeline: int) -> Iterator[WalScan]:
         """Search the same archive along another timeline. Its segments are deleted on exit."""
         with tempfile.TemporaryDirectory(dir=self.directory) as private:
-            yield Scan(self.archive.branch(timeline), self.tools, Path(private), self.incarnation)
+            yield WalScan(self.archive.branch(timeline), self.tools, Path(private), self.incarnation)
 
-    def find(self, target: Target, begins: int, consistent: int, complete_at: datetime) -> Boundary | None:
+    def find(
+        self, target: RecoveryTarget, begins: int, consistent: int, complete_at: datetime
+    ) -> RecoveryBoundary | None:
         """Find the stop point for a restore from one base backup; return None if that backup cannot reach the target.
 
         `begins` is the backup's start LSN and `consistent` its end LSN, before which recovery cannot stop. A backup
@@ -95,11 +97,11 @@ class Scan:
             return None
         return boundary
 
-    def last_commit(self, begins: int) -> Commit | None:
+    def last_commit(self, begins: int) -> CommitRecord | None:
         """Return the last commit that is recoverable from a base backup that starts at `begins`."""
         return self.last_commit_before(begins, self.archive.covered_until(begins))
 
-    def first_commit(self, begins: int, ends: int) -> Commit | None:
+    def first_commit(self, begins: int, ends: int) -> CommitRecord | None:
         """Return the first commit in an LSN range."""
         return next((_commit_of(record) for record in self._transactions(begins, ends) if record.is_commit), None)
 
@@ -126,11 +128,11 @@ class Scan:
             list(pool.map(put, starts))
         self._here.clear()
 
-    def _latest(self, begins: int, ends: int) -> Boundary | None:
+    def _latest(self, begins: int, ends: int) -> RecoveryBoundary | None:
         last = self._record_before(ends + 1, begins, ends)
-        return Boundary(last.lsn, 0, self.last_commit_before(begins, ends), None) if last else None
+        return RecoveryBoundary(last.lsn, 0, self.last_commit_before(begins, ends), None) if last else None
 
-    def _at_position(self, target: Target, begins: int, ends: int, consistent: int) -> Boundary | None:
+    def _at_position(self, target: RecoveryTarget, begins: int, ends: int, consistent: int) -> RecoveryBoundary | None:
         wanted = lsn_number(target.value)
         if wanted < consistent:
             return None
@@ -139,14 +141,16 @@ class Scan:
         last = self._record_before(wanted + 1 if target.inclusive else wanted, begins, ends)
         return self._around(last.lsn, begins, ends) if last else None
 
-    def _at_time(self, target: Target, begins: int, ends: int, complete_at: datetime) -> Boundary | None:
+    def _at_time(
+        self, target: RecoveryTarget, begins: int, ends: int, complete_at: datetime
+    ) -> RecoveryBoundary | None:
         assert target.at is not None
         last = None
         for record in self._transactions(begins, ends):
             if not record.is_commit or record.ended_at is None:
                 continue
             if record.ended_at > target.at or (record.ended_at == target.at and not target.inclusive):
-                return Boundary(record.previous, record.lsn, last, _commit_of(record))
+                return RecoveryBoundary(record.previous, record.lsn, last, _commit_of(record))
             last = _commit_of(record)
         if last is None or last.ended_at < target.at:
             if target.at <= complete_at:
@@ -155,7 +159,7 @@ class Scan:
             raise refuse_late(target, ends, last.ended_at if last else None)
         return self._around(last.lsn, begins, ends)
 
-    def _at_record(self, target: Target, begins: int, ends: int) -> Boundary | None:
+    def _at_record(self, target: RecoveryTarget, begins: int, ends: int) -> RecoveryBoundary | None:
         """Find the end of a transaction, or the last restore point with the given name."""
         match = None
         rmgr = "XLOG" if target.kind is TargetKind.NAME else "Transaction"
@@ -167,14 +171,16 @@ class Scan:
             return None
         return self._around(match.lsn if target.inclusive else match.previous, begins, ends)
 
-    def _around(self, stop: int, begins: int, ends: int) -> Boundary:
+    def _around(self, stop: int, begins: int, ends: int) -> RecoveryBoundary:
         """Build the boundary that follows the record at `stop`."""
         segment_bytes = self.archive.segment_bytes
         following = next((r for r in self._records(stop, min(ends, stop + 2 * segment_bytes)) if r.lsn > stop), None)
         later = (r for r in self._transactions(stop, ends) if r.is_commit and r.lsn > stop)
         excluded = next(later, None) if following else None
         included = self.last_commit_before(begins, stop, and_at=True)
-        return Boundary(stop, following.lsn if following else 0, included, _commit_of(excluded) if excluded else None)
+        return RecoveryBoundary(
+            stop, following.lsn if following else 0, included, _commit_of(excluded) if excluded else None
+        )
 
     def _record_before(self, position: int, begins: int, ends: int) -> WalRecord | None:
         """Return the last complete record that starts before a position."""
@@ -188,7 +194,7 @@ class Scan:
                 return last
         return None
 
-    def last_commit_before(self, begins: int, position: int, and_at: bool = False) -> Commit | None:
+    def last_commit_before(self, begins: int, position: int, and_at: bool = False) -> CommitRecord | None:
         """Return the last commit before a position, searching back to `begins`, or for 0 to the nearest gap."""
         for step in self._backwards(begins, position):
             last = None
@@ -248,6 +254,6 @@ class Scan:
         return self.directory / segment_name(_NAMED_BY, start, self.archive.segment_bytes)
 
 
-def _commit_of(record: WalRecord) -> Commit:
+def _commit_of(record: WalRecord) -> CommitRecord:
     assert record.ended_at is not None
-    return Commit(record.lsn, record.xid, record.ended_at)
+    return CommitRecord(record.lsn, record.xid, record.ended_at)

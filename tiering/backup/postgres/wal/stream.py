@@ -1,4 +1,4 @@
-"""Archive WAL in the vault, by streaming replication (`Receiver`) or from `archive_command` (`push`).
+"""Archive WAL in the vault, by streaming replication (`WalReceiver`) or from `archive_command` (`push`).
 
 A WAL range is stored as `log/postgresql/<source>/<system id>/<timeline>/<begins>-<ends>` and never crosses a segment
 boundary. A timeline history file is stored as `history/postgresql/<source>/<system id>/<timeline>`. Ranges may overlap,
@@ -81,7 +81,7 @@ class ReceiverProgress:
 
 
 @dataclass
-class Receiver:
+class WalReceiver:
     """Streams a server's WAL to the vault.
 
     The user must be allowed to replicate and to read pg_replication_slots. The slot is created if it is missing.
@@ -183,7 +183,7 @@ class Receiver:
         is_waited_for = self._server.waits_for(self.application_name)
         confirmed = marked = time.monotonic()
         store = partial(self._store, timeline, stop)
-        with _Uploader(store, begins, self._server.segment_bytes(), is_waited_for) as storing:
+        with _WalUploader(store, begins, self._server.segment_bytes(), is_waited_for) as storing:
             while True:
                 is_over = stop.is_set() or (ends is not None and progress.received >= ends)
                 if not is_over and storing.has_capacity:
@@ -224,7 +224,7 @@ class Receiver:
                 raise PermanentError("stream WAL", self.source, str(exc), hint) from exc
 
 
-class _Uploader:
+class _WalUploader:
     """Batches received WAL, uploads the batches in parallel, and tracks the contiguous range that is stored."""
 
     def __init__(self, store: Callable[[int, bytes], None], begins: int, segment_bytes: int, at_once: bool) -> None:
@@ -239,7 +239,7 @@ class _Uploader:
         self.received = begins
         self.count = 0
 
-    def __enter__(self) -> _Uploader:
+    def __enter__(self) -> _WalUploader:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -302,7 +302,7 @@ def fill(catalogue: Catalogue, url: SecretStr, source: str, system_id: str, wal_
 
     with closing(WalStream(url, f"{APPLICATION_NAME} fill")) as stream:
         stream.start(None, begins, wal_range.timeline)
-        with _Uploader(store, begins, segment_bytes, at_once=False) as storing:
+        with _WalUploader(store, begins, segment_bytes, at_once=False) as storing:
             while storing.received < wal_range.ends:
                 storing.add(stream.read(0.05))
                 storing.collect_stored(everything=False)

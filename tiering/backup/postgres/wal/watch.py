@@ -77,7 +77,7 @@ def check_wal_archive(
 
 
 @dataclass
-class Watch:
+class ArchiveWatch:
     """Checks the archive periodically, merges small objects, and calls `take_full` when a full backup is needed.
 
     `report` receives each problem once, and when all have resolved. The interval and the timeout of a check add up

@@ -14,7 +14,7 @@ from bson.errors import BSONError
 from tiering.errors import CorruptCopy
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.limits import over_limit, parse_json
-from tiering.stores.mongo.server.connection import CODEC, Shape
+from tiering.stores.mongo.server.connection import CODEC, CollectionShape
 
 OPLOG = "oplog.bson"
 _NAME_BYTES_MAX, _NAME_BYTES_KEPT = 238, 208
@@ -34,7 +34,7 @@ def file_stem(collection: str) -> str:
     return f"{escaped[:_NAME_BYTES_KEPT]}%24{digest.decode()}"
 
 
-def metadata(shape: Shape) -> bytes:
+def metadata(shape: CollectionShape) -> bytes:
     """Serialise a collection's definition as its `.metadata.json`, in canonical Extended JSON."""
     indexes = [dict(index) for index in shape.indexes]
     document: dict[str, Any] = {
@@ -47,12 +47,12 @@ def metadata(shape: Shape) -> bytes:
     return json_util.dumps(document, json_options=_JSON).encode()
 
 
-def shapes_to_json(shapes: Iterable[Shape]) -> bytes:
+def shapes_to_json(shapes: Iterable[CollectionShape]) -> bytes:
     """Serialise the metadata of all collections as one JSON array."""
     return b"[" + b",\n".join(b'["%s",%s]' % (s.database.encode(), metadata(s)) for s in shapes) + b"]"
 
 
-def shapes_from_json(data: bytes) -> list[Shape]:
+def shapes_from_json(data: bytes) -> list[CollectionShape]:
     """Parse the output of `shapes_to_json`; raise CorruptCopy for anything else."""
     parse_json(data, "read", "shapes.json")  # enforces the limits on nesting and size
     try:
@@ -86,7 +86,7 @@ def cut(stream: BinaryIO) -> Iterator[RawBatch]:
         raise CorruptCopy("read", "dump", "it ends within a document")
 
 
-def _shape(database: str, document: dict[str, Any]) -> Shape:
+def _shape(database: str, document: dict[str, Any]) -> CollectionShape:
     indexes = tuple(index for index in document["indexes"] if index["name"] != "_id_")
     name, kind = str(document["collectionName"]), str(document["type"])
-    return Shape(database, name, kind, document["options"], indexes, str(document["uuid"]))
+    return CollectionShape(database, name, kind, document["options"], indexes, str(document["uuid"]))

@@ -16,11 +16,11 @@ from tiering.stores.bson.batches import RawBatch
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.remove import raw
 from tiering.stores.mongo.server.connection import MongoServer, timestamp_of
-from tiering.stores.mongo.server.entries import Position, positions
+from tiering.stores.mongo.server.entries import OplogPosition, positions
 
 AWAIT_MS = 100
 
-RawEntry = tuple[Position, bytes]
+RawEntry = tuple[OplogPosition, bytes]
 
 
 class OplogCursor:
@@ -31,7 +31,7 @@ class OplogCursor:
         has_all: the last request returned no further entry.
     """
 
-    def __init__(self, server: MongoServer, since: Position) -> None:
+    def __init__(self, server: MongoServer, since: OplogPosition) -> None:
         self._name = server.name
         query = {"ts": {"$gte": timestamp_of(since)}}
         self._cursor = server.oplog().find_raw_batches(query, cursor_type=CursorType.TAILABLE_AWAIT)

@@ -24,8 +24,15 @@ from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, hash_batches, ids
 from tiering.stores.bson.edit import Element
 from tiering.stores.mongo.server import dump
-from tiering.stores.mongo.server.connection import CODEC, INTERNAL, RECOVERY, MongoServer, Shape, split_namespace
-from tiering.stores.mongo.server.entries import Entry, Position, inner, parse
+from tiering.stores.mongo.server.connection import (
+    CODEC,
+    INTERNAL,
+    RECOVERY,
+    CollectionShape,
+    MongoServer,
+    split_namespace,
+)
+from tiering.stores.mongo.server.entries import OplogEntry, OplogPosition, inner, parse
 
 _CHUNK_ENTRIES, _CHUNK_BYTES = 1000, 16 << 20
 _KNOWN_BYTES = 64 << 20
@@ -38,7 +45,7 @@ _SUM = 2**64
 
 
 @dataclass(slots=True)
-class Content:
+class CollectionContent:
     """The definition and the expected contents of a collection.
 
     Attributes:
@@ -55,7 +62,7 @@ class Content:
     total: int = 0
 
     @classmethod
-    def of(cls, shape: Shape) -> Content:
+    def of(cls, shape: CollectionShape) -> CollectionContent:
         """Return the content of an empty collection with this definition."""
         return cls(shape.kind, dict(shape.options), {str(index["name"]): index for index in shape.indexes})
 
@@ -65,7 +72,7 @@ class Content:
         return bool(self.options.get("capped"))
 
 
-class Replay:
+class OplogReplay:
     """Replays oplog entries on one server.
 
     Attributes:
@@ -77,20 +84,20 @@ class Replay:
 
     def __init__(self, server: MongoServer) -> None:
         self._server = server
-        self.contents: dict[str, Content] = {}
+        self.contents: dict[str, CollectionContent] = {}
         self.entries = 0
-        self.at: Position | None = None
+        self.at: OplogPosition | None = None
         self.written_at: datetime | None = None
         self._known: dict[tuple[str, Element], bytes] = {}
         self._known_bytes = 0
-        self._waiting: list[Entry] = []
+        self._waiting: list[OplogEntry] = []
         self._waiting_bytes = 0
-        self._transactions: dict[bytes, list[Entry]] = {}
+        self._transactions: dict[bytes, list[OplogEntry]] = {}
         self._may_be_newer = False
 
-    def begin(self, shape: Shape) -> None:
+    def begin(self, shape: CollectionShape) -> None:
         """Create an empty collection. Views are created by `finish`, once their sources exist."""
-        self.contents[shape.namespace] = Content.of(shape)
+        self.contents[shape.namespace] = CollectionContent.of(shape)
         if shape.kind == "collection":
             dump.create(self._server, shape.namespace, shape.options)
 
@@ -106,7 +113,7 @@ class Replay:
                 self._remember((namespace, identity), document)
         return again
 
-    def apply(self, entries: Iterable[tuple[Position, bytes]], *, may_be_newer: bool) -> None:
+    def apply(self, entries: Iterable[tuple[OplogPosition, bytes]], *, may_be_newer: bool) -> None:
         """Apply raw entries in order. Their effects may stay buffered until `flush`.
 
         `may_be_newer` means that documents may already reflect later entries, as they do in a dump.
@@ -127,7 +134,7 @@ class Replay:
     def flush(self) -> None:
         """Write the buffered changes."""
         waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
-        by_namespace: dict[str, list[Entry]] = {}
+        by_namespace: dict[str, list[OplogEntry]] = {}
         for entry in waiting:
             by_namespace.setdefault(entry.namespace, []).append(entry)
         for namespace, entries in by_namespace.items():
@@ -158,7 +165,7 @@ class Replay:
                     problems.append(f"{namespace}: the count or checksum differs: {counts}")
         return problems
 
-    def _enter(self, entry: Entry, size: int) -> None:
+    def _enter(self, entry: OplogEntry, size: int) -> None:
         if entry.kind == "c" and (entry.namespace == "admin.$cmd" or entry.database not in (*INTERNAL, RECOVERY)):
             self._command(entry)
         elif entry.kind == "n" or entry.database in (*INTERNAL, RECOVERY):
@@ -173,7 +180,7 @@ class Replay:
         else:
             raise CorruptCopy("replay", str(entry.position), f"an entry has the unknown type {entry.kind!r}")
 
-    def _command(self, entry: Entry) -> None:
+    def _command(self, entry: OplogEntry) -> None:
         change = entry.change
         name = next(iter(change), b"").decode()
         if name in ("applyOps", "commitTransaction", "abortTransaction"):
@@ -210,7 +217,7 @@ class Replay:
             case _:
                 raise CorruptCopy("replay", str(entry.position), f"unknown command {name}")
 
-    def _transaction(self, entry: Entry, name: str) -> None:
+    def _transaction(self, entry: OplogEntry, name: str) -> None:
         """Apply a transaction at its commit. MongoDB logs large ones in several entries, and prepared ones in two."""
         before = self._transactions.pop(entry.transaction, []) if entry.transaction else []
         if name == "abortTransaction":
@@ -234,17 +241,17 @@ class Replay:
         options = {key: value for key, value in command.items() if key not in ("create", "idIndex", "viewPipeline")}
         if "viewOn" in options:
             options["pipeline"] = command.get("viewPipeline", command.get("pipeline", []))
-        shape = Shape(*split_namespace(namespace), "view" if "viewOn" in options else "collection", options)
+        shape = CollectionShape(*split_namespace(namespace), "view" if "viewOn" in options else "collection", options)
         self.begin(shape)
 
-    def _view(self, entry: Entry) -> None:
+    def _view(self, entry: OplogEntry) -> None:
         self.flush()
         document = bson.decode(entry.document, CODEC)
         namespace = str(document.get("_id", "")) or edit.text(entry.document_id)
         self.contents.pop(namespace, None)
         if entry.kind != "d":
             options = {key: value for key, value in document.items() if key != "_id"}
-            self.contents[namespace] = Content("view", options)
+            self.contents[namespace] = CollectionContent("view", options)
 
     def _drop(self, namespace: str) -> None:
         content = self.contents.pop(namespace, None)
@@ -272,7 +279,7 @@ class Replay:
             self._ensure_collection(namespace).indexes[str(spec["name"])] = dict(spec)
 
     def _unindex(self, namespace: str, which: object) -> None:
-        content = self.contents.setdefault(namespace, Content())
+        content = self.contents.setdefault(namespace, CollectionContent())
         for name in list(content.indexes) if which == "*" else [str(which)]:
             content.indexes.pop(name, None)
 
@@ -289,13 +296,13 @@ class Replay:
             elif key != "collMod":
                 content.options[key] = value
 
-    def _ensure_collection(self, namespace: str) -> Content:
+    def _ensure_collection(self, namespace: str) -> CollectionContent:
         """Return a collection's content, creating the collection implicitly as an insert or an index would."""
         if namespace not in self.contents:
-            self.begin(Shape(*split_namespace(namespace)))
+            self.begin(CollectionShape(*split_namespace(namespace)))
         return self.contents[namespace]
 
-    def _write(self, namespace: str, entries: list[Entry]) -> None:
+    def _write(self, namespace: str, entries: list[OplogEntry]) -> None:
         """Apply a batch of entries in memory, and write each affected document once."""
         content = self._ensure_collection(namespace)
         if content.is_capped and self._may_be_newer:
@@ -320,7 +327,7 @@ class Replay:
         for identity, document in now.items():
             self._remember((namespace, identity), document)
 
-    def _repeat(self, namespace: str, content: Content, entries: list[Entry]) -> None:
+    def _repeat(self, namespace: str, content: CollectionContent, entries: list[OplogEntry]) -> None:
         """Apply entries one by one to a capped collection that was loaded from a dump.
 
         The oplog starts with documents that were evicted before the dump was read, and inserting them evicts documents
@@ -338,7 +345,7 @@ class Replay:
                     puts, removed = ({entry.document_id: after}, []) if after else ({}, [entry.document_id])
                     dump.write(self._server, namespace, puts, removed)
 
-    def _before(self, namespace: str, entries: list[Entry]) -> dict[Element, bytes | None]:
+    def _before(self, namespace: str, entries: list[OplogEntry]) -> dict[Element, bytes | None]:
         """Return the current documents for a batch. Inserted ids are looked up only while a dump may contain them."""
         wanted: dict[Element, bytes | None] = {}
         unknown = []
@@ -350,7 +357,7 @@ class Replay:
                     unknown.append(identity)
         return wanted | dict(dump.find(self._server, namespace, unknown)) if unknown else wanted
 
-    def _changed(self, content: Content, entry: Entry, document: bytes | None) -> bytes | None:
+    def _changed(self, content: CollectionContent, entry: OplogEntry, document: bytes | None) -> bytes | None:
         if entry.kind == "i":
             if document is not None and not self._may_be_newer:
                 raise self._mismatch(entry, "the oplog inserts a document that already exists")
@@ -364,7 +371,7 @@ class Replay:
             return None
         return edit.apply_update(document, entry.change, may_be_newer=self._may_be_newer)
 
-    def _mismatch(self, entry: Entry, text: str) -> CorruptCopy:
+    def _mismatch(self, entry: OplogEntry, text: str) -> CorruptCopy:
         hint = "An earlier oplog entry is missing, or the oplog belongs to another history. Replay was stopped."
         return CorruptCopy("replay", f"{entry.namespace} at {entry.position}", text, hint)
 
@@ -390,7 +397,7 @@ class Replay:
             self._known_bytes -= len(self._known.pop(key))
 
 
-def _time_series(namespace: str, position: Position) -> Unsupported:
+def _time_series(namespace: str, position: OplogPosition) -> Unsupported:
     cause = "the oplog creates a time series collection, which cannot be restored"
     hint = f"Restore to the point before it: --to {position.preceding}."
     return Unsupported("replay", f"{namespace} at {position}", cause, hint)

@@ -14,8 +14,8 @@ import google_crc32c
 from tiering.backup.stores.postgres.incremental import PREFIX, SentBlocks
 from tiering.backup.stores.postgres.manifest import (
     NAME,
+    BackupManifest,
     HashedFile,
-    Manifest,
     ManifestFile,
     compare,
     parse_manifest,
@@ -129,7 +129,7 @@ def unpack(stream: IO[bytes], manifest_data: bytes, directory: Path | None, subj
     compare(manifest, {path: file for path, file in files.items() if not path.startswith("pg_wal/")}, subject)
 
 
-def _check_size(manifest: Manifest, name: str, size: int, manifest_bytes: int, subject: str) -> None:
+def _check_size(manifest: BackupManifest, name: str, size: int, manifest_bytes: int, subject: str) -> None:
     """Reject an oversized file before any of it is written."""
     listed = manifest.files.get(name)
     most = manifest_bytes if name == NAME else listed.size_bytes if listed else _UNLISTED_BYTES_MAX

@@ -40,7 +40,7 @@ _REGROWN = """
 
 
 @dataclass(frozen=True, slots=True)
-class _Sent:
+class _SentBlocks:
     """The minimum length in blocks of the complete file, and a bitmap of the blocks that its incremental file has."""
 
     length: int
@@ -51,7 +51,7 @@ class SentBlocks:
     """Records which blocks each incremental file contains, while the tar stream is read."""
 
     def __init__(self) -> None:
-        self._files: dict[str, _Sent] = {}
+        self._files: dict[str, _SentBlocks] = {}
         self._head = bytearray()
 
     def keep(self, name: str, plain: memoryview) -> None:
@@ -73,7 +73,7 @@ class SentBlocks:
             blocks = np.frombuffer(self._head, "<u4", count, _HEAD.size)
             bits = np.zeros(max(length, int(blocks.max(initial=0)) + 1), bool)
             bits[blocks] = True
-            self._files[name] = _Sent(length, np.packbits(bits))
+            self._files[name] = _SentBlocks(length, np.packbits(bits))
             self._head = bytearray()
 
     def missing(self, needed: Mapping[tuple[int, int], Iterable[int]], file_blocks: int) -> Iterator[str]:

@@ -74,7 +74,7 @@ _OURS = """
 
 
 @dataclass
-class Findings:
+class InspectionFindings:
     """What was checked, and the problems found."""
 
     databases: int = 0
@@ -103,13 +103,13 @@ class Findings:
         }  # fmt: skip
 
 
-def inspect(url: SecretStr) -> Findings:
+def inspect(url: SecretStr) -> InspectionFindings:
     """Check every database that accepts connections, on the scratch server of this superuser's URL.
 
     Raises:
         SettingsError: this machine lacks the locale of a database.
     """
-    findings = Findings()
+    findings = InspectionFindings()
     with mapped("prove", "restored server"):
         with _connect(url) as connection:
             databases = fetch(connection, _DATABASES)
@@ -141,7 +141,7 @@ def _connect(url: SecretStr, **more: Any) -> closing[Any]:
     return closing(connection)
 
 
-def _inspect_database(connection: Any, name: str, findings: Findings) -> None:
+def _inspect_database(connection: Any, name: str, findings: InspectionFindings) -> None:
     findings.databases += 1
     execute(connection, "SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'transaction_timeout'")
     for (prepared,) in fetch(connection, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"):
@@ -176,7 +176,7 @@ def _read_relation(connection: Any, name: str, columns: list[str]) -> int:
         return max(0, int(cursor.rowcount))
 
 
-def _check_with_amcheck(connection: Any, database: str, findings: Findings) -> None:
+def _check_with_amcheck(connection: Any, database: str, findings: InspectionFindings) -> None:
     findings.has_amcheck = True
     for (trigger,) in fetch(connection, "SELECT evtname FROM pg_event_trigger"):  # it may forbid or record DDL
         execute(connection, sql.SQL("ALTER EVENT TRIGGER {} DISABLE").format(sql.Identifier(trigger)))
@@ -199,7 +199,7 @@ def _check_with_amcheck(connection: Any, database: str, findings: Findings) -> N
             findings.indexes += 1
 
 
-def _check_indexes(connection: Any, database: str, findings: Findings) -> None:
+def _check_indexes(connection: Any, database: str, findings: InspectionFindings) -> None:
     """Scan each index in order, and compare the row count with that of a sequential scan."""
     counts: dict[tuple[str, str], int] = {}
     for schema, table, index, column in fetch(connection, _INDEXES):

@@ -44,7 +44,7 @@ class HashedFile(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Manifest:
+class BackupManifest:
     """A manifest with a valid checksum.
 
     Attributes:
@@ -62,7 +62,7 @@ class Manifest:
         return sum(file.size_bytes for file in self.files.values())
 
 
-def parse_manifest(data: bytes, subject: str) -> Manifest:
+def parse_manifest(data: bytes, subject: str) -> BackupManifest:
     """Parse a manifest, and verify its checksum.
 
     Raises:
@@ -82,7 +82,7 @@ def parse_manifest(data: bytes, subject: str) -> Manifest:
         raise _corrupt(subject, "the manifest lists a file twice")
     if not ranges:
         raise _corrupt(subject, "the manifest lists no WAL range")
-    return Manifest(
+    return BackupManifest(
         str(manifest.get("System-Identifier", "")), files, tuple(sorted(ranges, key=lambda log_range: log_range.begins))
     )
 
@@ -107,7 +107,7 @@ def rehash(data: bytes, files: Mapping[str, HashedFile], subject: str) -> bytes:
     return head + f'"Manifest-Checksum": "{hashlib.sha256(head).hexdigest()}"}}\n'.encode()
 
 
-def compare(manifest: Manifest, files: Mapping[str, ManifestFile], subject: str) -> None:
+def compare(manifest: BackupManifest, files: Mapping[str, ManifestFile], subject: str) -> None:
     """Compare files with the manifest; raise CorruptCopy naming the first few that are missing, changed or unlisted."""
     problems = [f"{path} is missing" for path in manifest.files if path not in files]
     for path, file in files.items():
@@ -123,7 +123,7 @@ def compare(manifest: Manifest, files: Mapping[str, ManifestFile], subject: str)
         raise _corrupt(subject, "; ".join(problems[:5]) + (f"; and {len(problems) - 5} more" if problems[5:] else ""))
 
 
-def verify_directory(directory: Path, subject: str) -> Manifest:
+def verify_directory(directory: Path, subject: str) -> BackupManifest:
     """Check every file of an extracted backup against the manifest in its directory. Raises as `compare`."""
     manifest = parse_manifest((directory / NAME).read_bytes(), subject)
     compare(manifest, {file.path: file for file in _hashed(directory)}, subject)

@@ -182,7 +182,7 @@ class PgTools:
         """
         where = ["-p", str(directory), "-t", str(timeline), "-s", lsn_text(begins), "-e", lsn_text(ends)]
         arguments = [self.program("pg_waldump"), *where, *(f"--rmgr={rmgr}" for rmgr in rmgrs)]
-        with _Running(arguments, _clean_environment()) as running:
+        with _StreamedProcess(arguments, _clean_environment()) as running:
             for line in running.stdout:
                 if match := _RECORD.match(line.decode(errors="replace")):
                     yield _record(match)
@@ -225,7 +225,7 @@ def configure_libraries(directory: Path, preloaded: str, tools: PgTools) -> None
         file.write_bytes(f"{line}  # written by `tiering restore`; later lines win\n".encode() + file.read_bytes())
 
 
-class _Running:
+class _StreamedProcess:
     """A child process whose standard output is streamed. It is killed if the context exits early."""
 
     def __init__(self, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
@@ -238,7 +238,7 @@ class _Running:
         self._stderr = bytearray()
         self._listener = threading.Thread(target=self._listen, daemon=True)
 
-    def __enter__(self) -> _Running:
+    def __enter__(self) -> _StreamedProcess:
         self._listener.start()
         return self
 

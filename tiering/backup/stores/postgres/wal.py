@@ -48,7 +48,7 @@ class ServerPosition:
 
 
 @dataclass(frozen=True, slots=True)
-class Slot:
+class ReplicationSlot:
     """The state of a replication slot: its restart LSN, whether WAL that it needs is gone, and whether it is in use."""
 
     restart: int
@@ -164,7 +164,7 @@ class WalServer:
         with self.connected(operation) as connection:
             return fetch(connection, statement)[0][0]
 
-    def slot(self, name: str) -> Slot | None:
+    def slot(self, name: str) -> ReplicationSlot | None:
         """Return the state of a replication slot, or None if it does not exist."""
         with self.connected("inspect slot") as connection:
             row = fetch_one(
@@ -174,9 +174,9 @@ class WalServer:
             )
         if row is None:
             return None
-        return Slot(lsn_number(row[0]) if row[0] else 0, row[0] is None or row[1] == "lost", row[2])
+        return ReplicationSlot(lsn_number(row[0]) if row[0] else 0, row[0] is None or row[1] == "lost", row[2])
 
-    def create_slot(self, name: str) -> Slot:
+    def create_slot(self, name: str) -> ReplicationSlot:
         """Create a physical replication slot that reserves WAL immediately."""
         with self.connected("create slot") as connection:
             execute(connection, "SELECT pg_create_physical_replication_slot(%s, true)", (name,))

@@ -13,7 +13,7 @@ from datetime import UTC, date, datetime, timedelta
 from typing import NamedTuple
 
 
-class Units(NamedTuple):
+class BarUnits(NamedTuple):
     """The multipliers that convert volume to shares and amount to yuan, and whether prices are forward-adjusted."""
 
     volume: int
@@ -21,16 +21,16 @@ class Units(NamedTuple):
     is_adjusted: bool = True
 
 
-SHARES, LOTS = Units(1, 1), Units(100, 1)
-TUSHARE_RAW = Units(100, 1000, is_adjusted=False)
+SHARES, LOTS = BarUnits(1, 1), BarUnits(100, 1)
+TUSHARE_RAW = BarUnits(100, 1000, is_adjusted=False)
 VENDORS = {
     "baostock": (SHARES,),
     "akshare": (LOTS, SHARES),
-    "tushare": (SHARES, TUSHARE_RAW, Units(100, 1, is_adjusted=False)),
+    "tushare": (SHARES, TUSHARE_RAW, BarUnits(100, 1, is_adjusted=False)),
 }
 """Vendor → the units that its Chinese bars can have. The platform's current version writes the first."""
 
-OTHER_VENDORS = (SHARES, LOTS, Units(100, 1000), Units(1, 1000))
+OTHER_VENDORS = (SHARES, LOTS, BarUnits(100, 1000), BarUnits(1, 1000))
 
 TUSHARE_ADJUSTED_AT = datetime(2025, 11, 6, tzinfo=UTC)
 """No earlier version adjusts Tushare's prices. An installation may have been upgraded at any later time."""
@@ -44,7 +44,7 @@ ADJUSTED_SLACK, UNADJUSTED_SLACK = 3.0, 1.1
 """The factor by which the average price may miss the range. Even a `RECENT` bar can be adjusted for a split."""
 
 
-class Bar(NamedTuple):
+class BarSample(NamedTuple):
     """What a bar shows of its units. A missing number is 0."""
 
     symbol: str
@@ -64,7 +64,7 @@ class Bar(NamedTuple):
         return self.symbol, self.vendor, self.period, self.written and self.written.timestamp() // 3600
 
     @property
-    def candidates(self) -> Sequence[Units]:
+    def candidates(self) -> Sequence[BarUnits]:
         """The units that it can have, the usual ones first."""
         return VENDORS.get(self.vendor, OTHER_VENDORS) if self.market == "CN" else (SHARES,)
 
@@ -78,30 +78,30 @@ class Bar(NamedTuple):
         """Whether it was written too soon after trading for a large adjustment."""
         return self.written is not None and self.written.date() - self.day <= RECENT
 
-    def fits(self, units: Units, *, any_adjustment: bool = False) -> bool:
+    def fits(self, units: BarUnits, *, any_adjustment: bool = False) -> bool:
         """Return whether these units put the average price near the range or, with `any_adjustment`, above it."""
         average = self.amount * units.amount / (self.volume * units.volume)
         slack = ADJUSTED_SLACK if units.is_adjusted else UNADJUSTED_SLACK
         return self.low / slack <= average and (average <= self.high * slack or (any_adjustment and units.is_adjusted))
 
 
-Batches = Mapping[Hashable, Units | None]
+Batches = Mapping[Hashable, BarUnits | None]
 """Write batch → its units, or None if they are uncertain."""
 
 
-def decide_batches(read: Callable[[], Iterable[Bar]]) -> Batches:
+def decide_batches(read: Callable[[], Iterable[BarSample]]) -> Batches:
     """Decide the batches that have a bar which does not show its own units.
 
     The bars are read twice, in any order. Daily syncs leave a batch for each bar, too many to keep them all in memory.
     """
-    newest: dict[Hashable, list[Bar]] = {bar.batch: [] for bar in read() if _shown(bar) is None}
+    newest: dict[Hashable, list[BarSample]] = {bar.batch: [] for bar in read() if _shown(bar) is None}
     for bar in read() if newest else ():
         if bar.has_average and (kept := newest.get(bar.batch)) is not None:
             kept[:] = sorted((*kept, bar))[-NEWEST_BARS:]
     return {batch: _decide(bars) for batch, bars in newest.items() if bars}
 
 
-def units_of(bar: Bar, batches: Batches) -> Units | None:
+def units_of(bar: BarSample, batches: Batches) -> BarUnits | None:
     """Return a bar's units, or None if they are uncertain."""
     if not bar.has_average:
         return batches.get(bar.batch, _by_convention(bar))
@@ -111,23 +111,23 @@ def units_of(bar: Bar, batches: Batches) -> Units | None:
     return units if units and bar.fits(units, any_adjustment=True) else _shown(bar)
 
 
-def source_of(bar: Bar, units: Units) -> str:
+def source_of(bar: BarSample, units: BarUnits) -> str:
     """Return the `source` of a bar. Adjusted and unadjusted prices of one share are separate series."""
     return UNADJUSTED if bar.vendor == "tushare" and (not units.is_adjusted or _is_early(bar)) else bar.vendor
 
 
-def _possible(bar: Bar) -> list[Units]:
+def _possible(bar: BarSample) -> list[BarUnits]:
     usual, is_old = bar.candidates[0], not bar.is_recent
     return [units for units in bar.candidates if bar.fits(units, any_adjustment=is_old and units == usual)]
 
 
-def _shown(bar: Bar) -> Units | None:
+def _shown(bar: BarSample) -> BarUnits | None:
     """Return the units that a bar shows by itself: they fit its prices, and no others can."""
     possible = _possible(bar) if bar.has_average else []
     return possible[0] if len(possible) == 1 and bar.fits(possible[0]) else None
 
 
-def _decide(newest: Sequence[Bar]) -> Units | None:
+def _decide(newest: Sequence[BarSample]) -> BarUnits | None:
     if shown := Counter(filter(None, map(_shown, newest))):
         units, count = shown.most_common(1)[0]
         return units if 2 * count > shown.total() else None
@@ -135,7 +135,7 @@ def _decide(newest: Sequence[Bar]) -> Units | None:
     return usual if all(_possible(bar) == [usual] for bar in newest) else None
 
 
-def _by_convention(bar: Bar) -> Units | None:
+def _by_convention(bar: BarSample) -> BarUnits | None:
     """Return the units of a batch without any average price, if every version writes the same."""
     if bar.market != "CN":
         return SHARES
@@ -144,5 +144,5 @@ def _by_convention(bar: Bar) -> Units | None:
     return bar.candidates[0] if bar.vendor in VENDORS or not (bar.volume or bar.amount) else None
 
 
-def _is_early(bar: Bar) -> bool:
+def _is_early(bar: BarSample) -> bool:
     return bar.written is not None and bar.written < TUSHARE_ADJUSTED_AT

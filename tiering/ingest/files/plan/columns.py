@@ -21,7 +21,7 @@ from tiering.ingest.files.plan.sources import (
     SIMILAR,
     SOURCES,
     TIMES,
-    Source,
+    SourceFormat,
 )
 from tiering.ingest.files.plan.timeframes import DAY, seconds_of
 from tiering.ingest.files.plan.units import BRACKETS, parse_unit
@@ -56,7 +56,7 @@ class ColumnOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class Input:
+class ColumnInput:
     """The origin of one table column.
 
     Attributes:
@@ -77,19 +77,19 @@ class Input:
 
 
 @dataclass(frozen=True, slots=True)
-class Matched:
+class ColumnMapping:
     """A column mapping: the table columns that a file fills, and the file columns that are unused.
 
     Attributes:
         unfilled: the table columns that stay NULL although the file has unknown columns.
     """
 
-    inputs: tuple[Input, ...]
+    inputs: tuple[ColumnInput, ...]
     left_out: tuple[str, ...]
-    source: Source | None
+    source: SourceFormat | None
     unfilled: tuple[str, ...] = ()
 
-    def of(self, column: str) -> Input | None:
+    def of(self, column: str) -> ColumnInput | None:
         """Return the origin of a table column, or None if the file does not fill it."""
         return next((one for one in self.inputs if one.column == column), None)
 
@@ -131,7 +131,7 @@ def without_symbol(header: Sequence[str]) -> tuple[list[str], str]:
     return [kept.get(position, name) for position, name in enumerate(header)], word if is_symbol else ""
 
 
-def recognise(header: Sequence[str], kind: str = "") -> Source | None:
+def recognise(header: Sequence[str], kind: str = "") -> SourceFormat | None:
     """Return the source named by `kind`, or else recognised by its columns. Raises BadArgument for an unknown kind."""
     there = {normalise_header(name) for name in header}
     by_signature = [source for source in SOURCES if source.signature and there.issuperset(source.signature)]
@@ -150,7 +150,7 @@ def match(
     subject: str,
     dataset: str,
     rows: Sequence[Sequence[str]] = (),
-) -> Matched:
+) -> ColumnMapping:
     """Map columns. The user's options take precedence over exact names, and exact names over aliases.
 
     Once the prices of bars are certain, unknown columns are left out; see `_doubtful`. `rows` are the first rows.
@@ -169,15 +169,17 @@ def match(
     for position in free:
         column = next((column for column in types if column.lower() == own[position]), None)
         if column and column not in inputs:
-            inputs[column] = Input(column, types[column], (position,), header[position])
+            inputs[column] = ColumnInput(column, types[column], (position,), header[position])
     duplicated = [column for column in options.constants if column in inputs]
     for column, pg_type in types.items():
         free = [n for n in free if not _is_used(n, inputs)]
         if column not in inputs and column not in options.constants:
             if found := _alias(column, names, free, source):
-                inputs[column] = Input(column, pg_type, found, " + ".join(header[n] or "(no name)" for n in found))
+                inputs[column] = ColumnInput(
+                    column, pg_type, found, " + ".join(header[n] or "(no name)" for n in found)
+                )
             elif is_number(pg_type) and column not in PRICES and (suffixed := _with_suffix(column, names, free)):
-                inputs[column] = Input(column, pg_type, (suffixed[0],), header[suffixed[0]], unit=suffixed[1])
+                inputs[column] = ColumnInput(column, pg_type, (suffixed[0],), header[suffixed[0]], unit=suffixed[1])
     free = [n for n in free if not _is_used(n, inputs)]
     used = {own[n] for n in own if n not in free and own[n]}
     duplicated += [header[n] for n in free if own[n] in used]
@@ -186,7 +188,7 @@ def match(
     explicit = {column: (value, "--set") for column, value in options.constants.items()}
     for column, (value, origin) in (_implied(source, options, types, symbol) | explicit).items():
         if column in types and (column in explicit or column not in inputs):
-            inputs[column] = Input(column, types[column], (), origin, constant=value)
+            inputs[column] = ColumnInput(column, types[column], (), origin, constant=value)
     missing = [name for name, _, required in table if required and name not in inputs]
     unfilled = tuple(name for name in types if name not in inputs)
     doubtful = _doubtful(unrecognised, names, rows, inputs, unfilled) if is_bars else unrecognised
@@ -195,14 +197,14 @@ def match(
     _refuse(subject, dataset, table, {"unknown": unknown, "duplicate": duplicated, "missing": missing}, skipped)
     ordered = tuple(_with_header_unit(inputs[name], header) for name in types if name in inputs)
     shown = tuple(header[n] for n in (*left_out, *free) if header[n].strip())
-    return Matched(ordered, shown, source, unfilled if skipped else ())
+    return ColumnMapping(ordered, shown, source, unfilled if skipped else ())
 
 
 def _doubtful(
     unknown: Sequence[int],
     names: Sequence[str],
     rows: Sequence[Sequence[str]],
-    inputs: Mapping[str, Input],
+    inputs: Mapping[str, ColumnInput],
     unfilled: Sequence[str],
 ) -> list[int]:
     """Select the unknown columns of bars that may hold a value that the table wants.
@@ -245,7 +247,7 @@ def _are_words(cells: Sequence[str]) -> bool:
 
 def _from_options(
     header: Sequence[str], types: Mapping[str, str], options: ColumnOptions
-) -> tuple[dict[str, Input], list[int]]:
+) -> tuple[dict[str, ColumnInput], list[int]]:
     inputs = {}
     for name, target in options.maps.items():
         column, _, times = target.partition("*")
@@ -254,7 +256,7 @@ def _from_options(
             hint = f"Write --map FILE_COLUMN=COLUMN, and append *100 for lots. The columns are {', '.join(types)}."
             raise BadArgument("read --map", f"{name}={target}", cause, hint)
         position, factor = _position(header, name, "--map"), Decimal(times) if times else None
-        inputs[column] = Input(column, types[column], (position,), f"{name} (--map)", factor=factor)
+        inputs[column] = ColumnInput(column, types[column], (position,), f"{name} (--map)", factor=factor)
     return inputs, [_position(header, name, "--ignore") for name in options.ignored]
 
 
@@ -266,11 +268,11 @@ def _position(header: Sequence[str], name: str, option: str) -> int:
     raise BadArgument(f"read {option}", repr(name), "the file has no such column", f"It has {', '.join(header)}.")
 
 
-def _is_used(position: int, inputs: Mapping[str, Input]) -> bool:
+def _is_used(position: int, inputs: Mapping[str, ColumnInput]) -> bool:
     return any(position in one.positions for one in inputs.values())
 
 
-def _alias(column: str, header: Sequence[str], free: Sequence[int], source: Source | None) -> tuple[int, ...]:
+def _alias(column: str, header: Sequence[str], free: Sequence[int], source: SourceFormat | None) -> tuple[int, ...]:
     """Find the best unused file column that is an alias of `column`. For `ts`, this can be a date and a time."""
     places: dict[str, int] = {}
     for n in free:
@@ -301,7 +303,7 @@ def _with_suffix(column: str, header: Sequence[str], free: Sequence[int]) -> tup
 
 
 def _implied(
-    source: Source | None, options: ColumnOptions, types: Mapping[str, str], symbol: str
+    source: SourceFormat | None, options: ColumnOptions, types: Mapping[str, str], symbol: str
 ) -> dict[str, tuple[str, str]]:
     """Return the constants implied by the source, header, title or file name, each with its origin."""
     if "close" not in types:
@@ -315,7 +317,7 @@ def _implied(
     return implied
 
 
-def _with_header_unit(one: Input, header: Sequence[str]) -> Input:
+def _with_header_unit(one: ColumnInput, header: Sequence[str]) -> ColumnInput:
     """Record what the header of a column of numbers has in brackets."""
     name = unicodedata.normalize("NFKC", header[one.positions[0]]) if one.positions and is_number(one.pg_type) else ""
     is_bracketed = not BRACKETS.sub("", name).strip() or name == one.column

@@ -62,7 +62,7 @@ _EPOCHS = {10: 1, 13: 1_000, 16: 1_000_000, 19: 1_000_000_000, 9: 1, 12: 1_000, 
 
 
 @dataclass(frozen=True, slots=True)
-class Timestamp:
+class ParsedTimestamp:
     """A parsed timestamp, before any time zone conversion.
 
     Attributes:
@@ -85,7 +85,7 @@ def normalise_text(text: str) -> str:
 
 def parse_timestamp(
     text: str, order: str = "", zone: tzinfo | None = None, first_year: int = 0, clock_digits: int = 0
-) -> Timestamp:
+) -> ParsedTimestamp:
     """Parse a timestamp. The other arguments resolve ambiguities, as described in `values.Notation`.
 
     Raises:
@@ -100,21 +100,21 @@ def parse_timestamp(
         digits = numbered["digits"]
         width = clock_digits or min(width for width in (4, 6, 9) if width >= len(digits))
         day = _day(text[: numbered.start("digits") - 1].strip(), order, first_year)[0]
-        return Timestamp(day + clocks.since_midnight(digits, width), None, has_time=True)
+        return ParsedTimestamp(day + clocks.since_midnight(digits, width), None, has_time=True)
     day, end, rest = _day(text, order, first_year)
     if rest is not None:
-        return Timestamp(day + rest, None, has_time=True)
+        return ParsedTimestamp(day + rest, None, has_time=True)
     if not text[end:].strip():
-        return Timestamp(day)
+        return ParsedTimestamp(day)
     found = _TIME.match(text, end)
     if found is None:
         raise ParseError
     since, fraction = _clock(found)
     named = text[found.end() :].strip()
-    return Timestamp(day + since, _zone(named, zone) if named else None, has_time=True, fraction=fraction)
+    return ParsedTimestamp(day + since, _zone(named, zone) if named else None, has_time=True, fraction=fraction)
 
 
-def try_timestamp(text: str, order: str, first_year: int = 0) -> Timestamp | None:
+def try_timestamp(text: str, order: str, first_year: int = 0) -> ParsedTimestamp | None:
     """Parse a timestamp for inference; None if it is invalid."""
     try:
         return parse_timestamp(text, order, UTC, first_year)
@@ -139,23 +139,25 @@ def refuse_calendar_digits(texts: Collection[str]) -> None:
         raise ParseError(cause, "Use --time-format unix, or write the times as in 2024-03-06 09:31")
 
 
-def _from_number(text: str) -> Timestamp | None:
+def _from_number(text: str) -> ParsedTimestamp | None:
     """Parse a Unix timestamp or a spreadsheet's serial date. Return None for digits that may be a compact date."""
     digits, _, part = text.partition(".")
     if len(digits) == 5 and _EXCEL_DAYS[0] <= int(digits) < _EXCEL_DAYS[1]:
         seconds = round(float(f"0.{part or 0}") * 86_400)
-        return Timestamp(datetime(1899, 12, 30) + timedelta(days=int(digits), seconds=seconds), None, bool(seconds))
+        return ParsedTimestamp(
+            datetime(1899, 12, 30) + timedelta(days=int(digits), seconds=seconds), None, bool(seconds)
+        )
     if part.strip("0"):
         if len(digits) in (9, 10):
             since = timedelta(seconds=int(digits), microseconds=int(f"{part:0<6}"[:6]))
-            return Timestamp(datetime(1970, 1, 1) + since, UTC, has_time=True, fraction=part[6:].rstrip("0"))
+            return ParsedTimestamp(datetime(1970, 1, 1) + since, UTC, has_time=True, fraction=part[6:].rstrip("0"))
         raise ParseError
     if _is_compact(digits) or len(digits) not in _EPOCHS:
         return None
     seconds, rest = divmod(int(digits), _EPOCHS[len(digits)])
     microseconds, lost = divmod(rest * 1_000_000, _EPOCHS[len(digits)])
     local = datetime(1970, 1, 1) + timedelta(seconds=seconds, microseconds=microseconds)
-    return Timestamp(local, UTC, has_time=True, fraction=f"{lost // 1_000_000:03}".rstrip("0"))
+    return ParsedTimestamp(local, UTC, has_time=True, fraction=f"{lost // 1_000_000:03}".rstrip("0"))
 
 
 def _is_compact(digits: str) -> bool:
@@ -232,7 +234,7 @@ def _zone(text: str, otherwise: tzinfo | None) -> tzinfo:
 
 
 @dataclass(slots=True)
-class Evidence:
+class DateOrderEvidence:
     """Accumulates evidence for the order of day, month and year in a column.
 
     Attributes:

@@ -81,7 +81,7 @@ def _may_be_times(columns: Sequence[Cells], values: Sequence[Any]) -> bool:
 
 
 def _floats(columns: Sequence[Cells]) -> list[Any]:
-    evidence = numbers.Evidence()
+    evidence = numbers.DecimalEvidence()
     evidence.add(cell for cells in columns for cell in cells)
     decimal = next(iter(evidence.signs), ".")
 
@@ -113,7 +113,7 @@ def _high_and_low(prices: Sequence[Any]) -> tuple[int, int] | None:
 
 def _directions(symbols: Cells, days: Cells, times: Cells) -> list[tuple[int, int]]:
     """Pair the rows of each symbol with their successors in time."""
-    evidence = dates.Evidence()
+    evidence = dates.DateOrderEvidence()
     evidence.add(days)
     order = next(iter(evidence.orders), "")
     keys = [

@@ -25,7 +25,7 @@ Row = Sequence[str]
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class SheetLayout:
     """The position and header of a table.
 
     Attributes:
@@ -72,7 +72,7 @@ def _is_lone_value(cell: str) -> bool:
     return bool(is_value) and (cell.count(",") < 2 or bool(re.fullmatch(r"\d{1,3}(?:,\d{3})+(?:\.\d+)?", cell)))
 
 
-def find_table(rows: Sequence[Row], subject: str, names: Sequence[str] = (), *, is_grid: bool = True) -> Layout:
+def find_table(rows: Sequence[Row], subject: str, names: Sequence[str] = (), *, is_grid: bool = True) -> SheetLayout:
     """Find the header and the first data row. `names` replace the header, or supply a missing one.
 
     Unless `is_grid`, the only row is the header.
@@ -101,11 +101,11 @@ def find_table(rows: Sequence[Row], subject: str, names: Sequence[str] = (), *, 
         while index and len(rows[index - 1]) == len(rows[index]) and _DATE.match(rows[index - 1][0]):
             index -= 1  # a bar without prices is not a title
         header, is_inferred = (tuple(rows[index]), False) if names else _missing_header(rows, index, subject)
-        layout = Layout(header, index, coded_name(above), above, is_inferred)
+        layout = SheetLayout(header, index, coded_name(above), above, is_inferred)
     else:
         index = _last_title(rows, index)
         above = " ".join(cell for row in rows[:index] for cell in row if cell.strip())
-        layout = Layout(_fitted_header(rows[index], rows[index + 1 :]), index + 1, coded_name(above), above)
+        layout = SheetLayout(_fitted_header(rows[index], rows[index + 1 :]), index + 1, coded_name(above), above)
     if names and len(names) != len(layout.header):
         cause = f"--header has {len(names)} names, but the file has {len(layout.header)} columns"
         raise SchemaMismatch("load", subject, cause, "Name every column, with - for one to skip.")
@@ -165,7 +165,7 @@ def _missing_header(rows: Sequence[Row], index: int, subject: str) -> tuple[tupl
         raise SchemaMismatch("load", subject, cause, f"{exc.remedy}; nothing was loaded.") from None
 
 
-def _of_yfinance(rows: Sequence[Row], index: int, subject: str) -> Layout:
+def _of_yfinance(rows: Sequence[Row], index: int, subject: str) -> SheetLayout:
     """Read the three header lines that `yfinance.download(…).to_csv()` writes."""
     prices, symbols = sorted(rows[index : index + 2], key=lambda row: normalise_name(row[0]).lower())
     tickers = list(dict.fromkeys(cell for cell in symbols[1:] if cell))
@@ -174,7 +174,7 @@ def _of_yfinance(rows: Sequence[Row], index: int, subject: str) -> Layout:
         raise SchemaMismatch("load", subject, cause, "Save the data in long format: frame.stack(level=1).to_csv(…).")
     third = [row for row in rows[index + 2 : index + 3] if not any(row[1:])]  # absent if the index has no name
     name = next((row[0] for row in third if row), "")
-    return Layout((name or "Date", *prices[1:]), index + 2 + len(third), tickers[0])
+    return SheetLayout((name or "Date", *prices[1:]), index + 2 + len(third), tickers[0])
 
 
 def is_comment(cells: Sequence[str | None]) -> bool:

@@ -32,7 +32,7 @@ _GROUPED = re.compile(r"\d{1,3}(?:([.,])\d{3})(?:\1\d{3})*|\d{1,2}(?:,\d{2})+,\d
 
 
 @dataclass(slots=True)
-class Evidence:
+class DecimalEvidence:
     """Accumulates evidence for a file's decimal separator.
 
     Attributes:
@@ -89,7 +89,7 @@ def parse_number(text: str, decimal: str = ".") -> str | None:
     if _PLAIN.fullmatch(text) and decimal != ",":
         return text
     if not decimal:
-        (alone := Evidence()).add([text])
+        (alone := DecimalEvidence()).add([text])
         decimal = alone.choose(",") or "."
     plain = _SPACES.sub("", unicodedata.normalize("NFKC", text)).replace("−", "-")
     if plain.lower() in MISSING:

@@ -83,7 +83,7 @@ EXTRAS = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class SourceFormat:
     """The file format of one data source.
 
     Attributes:
@@ -107,23 +107,23 @@ class Source:
 
 
 SOURCES = (
-    Source("akshare", ("日期", "股票代码", "成交量", "振幅", "换手率"), volume=100, market="CN"),
-    Source("akshare", ("日期", "成交量", "振幅", "涨跌额", "换手率"), volume=100),  # also used for HK and US
-    Source("tushare", ("tscode", "tradedate", "vol"), volume=100, amount=1_000, market="CN"),
-    Source("baostock", ("code", "adjustflag"), market="CN"),
-    Source("sina", ("outstandingshare", "turnover"), market="CN"),
-    Source("eastmoney", ("总手", "金额"), market="CN"),
-    Source("tdx", market="CN"),
-    Source("netease", ("日期", "前收盘", "成交金额"), market="CN"),
-    Source("wind", ("代码", "简称", "日期"), market="CN"),
-    Source("yahoo", ("adjclose",)),
-    Source("yahoo", ("dividends", "stocksplits")),
-    Source("investing", ("date", "price", "change%"), {"price": "close"}),
-    Source("investing", ("日期", "收盘", "交易量", "涨跌幅"), market=""),
-    Source("polygon", ("windowstart", "transactions")),
-    Source("stooq", ("ticker", "per", "openint")),
-    Source("metatrader", ("tickvol", "spread")),
-    Source(
+    SourceFormat("akshare", ("日期", "股票代码", "成交量", "振幅", "换手率"), volume=100, market="CN"),
+    SourceFormat("akshare", ("日期", "成交量", "振幅", "涨跌额", "换手率"), volume=100),  # also used for HK and US
+    SourceFormat("tushare", ("tscode", "tradedate", "vol"), volume=100, amount=1_000, market="CN"),
+    SourceFormat("baostock", ("code", "adjustflag"), market="CN"),
+    SourceFormat("sina", ("outstandingshare", "turnover"), market="CN"),
+    SourceFormat("eastmoney", ("总手", "金额"), market="CN"),
+    SourceFormat("tdx", market="CN"),
+    SourceFormat("netease", ("日期", "前收盘", "成交金额"), market="CN"),
+    SourceFormat("wind", ("代码", "简称", "日期"), market="CN"),
+    SourceFormat("yahoo", ("adjclose",)),
+    SourceFormat("yahoo", ("dividends", "stocksplits")),
+    SourceFormat("investing", ("date", "price", "change%"), {"price": "close"}),
+    SourceFormat("investing", ("日期", "收盘", "交易量", "涨跌幅"), market=""),
+    SourceFormat("polygon", ("windowstart", "transactions")),
+    SourceFormat("stooq", ("ticker", "per", "openint")),
+    SourceFormat("metatrader", ("tickvol", "spread")),
+    SourceFormat(
         "binance",
         ("opentime", "closetime"),
         market="CRYPTO",
@@ -133,8 +133,8 @@ SOURCES = (
             *("takerbuyvolume", "takerbuyquotevolume", "ignore"),
         ),
     ),
-    Source("platform", ("fullsymbol", "tradedate", "datasource"), market="CN"),
-    Source("plain"),
+    SourceFormat("platform", ("fullsymbol", "tradedate", "datasource"), market="CN"),
+    SourceFormat("plain"),
 )
 """The first source whose signature matches is used. `plain` applies no source-specific units or constants."""
 

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 
 from tiering.ingest.files.plan import clocks, dates, timeframes
 from tiering.ingest.files.plan.names import ParseError
-from tiering.ingest.files.plan.values import Notation, Problems, cast, parse_distinct
+from tiering.ingest.files.plan.values import Notation, ParseProblems, cast, parse_distinct
 from tiering.ingest.files.plan.zones import EXCHANGES, LOCAL_BY_DEFAULT, parse_zone
 
 ZONED = "timestamp with time zone"
@@ -24,7 +24,7 @@ _NAIVE = r"^\d{4}-\d\d-\d\d([ T][\d:.]+)?$"
 
 
 @dataclass(frozen=True, slots=True)
-class Bars:
+class BarGroup:
     """A group of bars whose timestamps and symbols are parsed the same way.
 
     Attributes:
@@ -36,18 +36,18 @@ class Bars:
     has_days: bool = False
 
 
-def by_bars(markets: Any, lengths: Any, notation: Notation) -> Iterator[tuple[Bars, Any]]:
+def by_bars(markets: Any, lengths: Any, notation: Notation) -> Iterator[tuple[BarGroup, Any]]:
     """Group rows by market and timeframe. Yield each group with its row mask, which is None for a single group."""
     encoded = [texts.fill_null("").dictionary_encode() for texts in (markets, lengths)]
     known = [market.upper() if market.upper() in EXCHANGES else "" for market in encoded[0].dictionary.to_pylist()]
     has_days = [is_of_whole_days(timeframe, notation) for timeframe in encoded[1].dictionary.to_pylist()]
     if len(set(known)) == len(set(has_days)) == 1:
-        yield Bars(known[0], has_days[0]), None
+        yield BarGroup(known[0], has_days[0]), None
         return
     of_market = pa.array(known, pa.string()).take(encoded[0].indices)
     of_days = pa.array(has_days, pa.bool_()).take(encoded[1].indices)
     for kind in pa.table({"market": of_market, "days": of_days}).group_by(["market", "days"]).aggregate([]).to_pylist():
-        bars = Bars(kind["market"], kind["days"])
+        bars = BarGroup(kind["market"], kind["days"])
         yield bars, pc.and_(pc.equal(of_market, bars.market), pc.equal(of_days, bars.has_days))
 
 
@@ -82,13 +82,13 @@ def _exchange(market: str) -> tzinfo | None:
 # -- as written -------------------------------------------------------------------------------------------------
 
 
-def parse(text: str, notation: Notation) -> dates.Timestamp:
+def parse(text: str, notation: Notation) -> dates.ParsedTimestamp:
     """Parse one timestamp in a file's notation."""
     return dates.parse_timestamp(text, notation.order, notation.zone, notation.first_year, notation.clock_digits)
 
 
 def read_times(
-    texts: Any, lines: Any, column: str, pg_type: str, bars: Bars, notation: Notation, problems: Problems
+    texts: Any, lines: Any, column: str, pg_type: str, bars: BarGroup, notation: Notation, problems: ParseProblems
 ) -> Any:
     """Rewrite a column of timestamps in ISO 8601. Times without a zone stay local; see `to_utc`."""
     if pg_type == ZONED and _is_iso(texts.unique(), bars):
@@ -103,7 +103,7 @@ def read_times(
     return parse_distinct(texts, lines, read, column, pg_type, problems)
 
 
-def _is_iso(texts: Any, bars: Bars) -> bool:
+def _is_iso(texts: Any, bars: BarGroup) -> bool:
     for kind in (pa.timestamp("us", "UTC"), pa.timestamp("us")):
         if (instants := cast(texts, kind)) is not None:
             return not bars.has_days or not np.any(_microseconds(instants) % clocks.DAY)
@@ -115,7 +115,7 @@ def _microseconds(instants: Any) -> Any:
 
 
 @lru_cache(maxsize=100_000)
-def _time(text: str, pg_type: str, bars: Bars, notation: Notation) -> tuple[str, bool]:
+def _time(text: str, pg_type: str, bars: BarGroup, notation: Notation) -> tuple[str, bool]:
     """Return a timestamp in ISO 8601, and whether it was rounded."""
     if dates.POSTGRESQL_ONLY.fullmatch(text.strip()):
         return text, False
@@ -135,7 +135,7 @@ def _time(text: str, pg_type: str, bars: Bars, notation: Notation) -> tuple[str,
     return f"{(local - (offset or timedelta())).isoformat(' ')}+00", bool(parsed.fraction)
 
 
-def _trading_day(parsed: dates.Timestamp, exchange: tzinfo | None, given: tzinfo | None) -> datetime:
+def _trading_day(parsed: dates.ParsedTimestamp, exchange: tzinfo | None, given: tzinfo | None) -> datetime:
     """Return a time on the day that a daily bar belongs to. Raises ParseError if that depends on an unknown zone."""
     local = parsed.local
     if local.time() == time():
@@ -172,7 +172,7 @@ def local_times(texts: Any) -> tuple[Any, Any]:
 
 
 def to_utc(
-    texts: Any, lines: Any, column: str, zone: tzinfo, passes: Callable[[], Mapping[int, bool]], problems: Problems
+    texts: Any, lines: Any, column: str, zone: tzinfo, passes: Callable[[], Mapping[int, bool]], problems: ParseProblems
 ) -> Any:
     """Convert the local times among the results of `read_times` to UTC.
 

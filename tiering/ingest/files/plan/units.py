@@ -48,14 +48,14 @@ _TITLE = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Unit:
+class HeaderUnit:
     """A multiplier, and whether it counts lots, whose size depends on the security."""
 
     factor: int = 1
     is_lots: bool = False
 
 
-def parse_unit(text: str) -> Unit | None:
+def parse_unit(text: str) -> HeaderUnit | None:
     """Parse a unit such as `万手`, `百万元`, `USD millions` or `'000`. Return None if any part of it is unknown."""
     text = re.sub(r"(?<=\d)[,'’](?=\d)", "", unicodedata.normalize("NFKC", text).lower())
     counted, *per = text.split("/")
@@ -64,7 +64,7 @@ def parse_unit(text: str) -> Unit | None:
         return None
     if any(word not in _PLAIN for word in below) or sum(word.isascii() and word in _FACTORS for word in words) > 1:
         return None
-    return Unit(prod(_FACTORS.get(word, 1) for word in words), any(word in _LOTS for word in words))
+    return HeaderUnit(prod(_FACTORS.get(word, 1) for word in words), any(word in _LOTS for word in words))
 
 
 def unit_in_title(title: str) -> str:

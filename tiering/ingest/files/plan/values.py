@@ -36,7 +36,7 @@ NOISE, ROUNDED = "floating-point noise removed", "rounded to the digits that the
 
 
 @dataclass(slots=True)
-class Problems:
+class ParseProblems:
     """Collects parse errors: their count, the first few with their lines, and the first remedy.
 
     Attributes:
@@ -117,7 +117,7 @@ def parse_notation(
 
 
 def parse_distinct(
-    texts: Any, lines: Any, read: Callable[[str], str | None], column: str, kind: str, problems: Problems
+    texts: Any, lines: Any, read: Callable[[str], str | None], column: str, kind: str, problems: ParseProblems
 ) -> Any:
     """Parse each distinct value once. A value that raises ValueError is recorded as a problem and becomes NULL."""
     encoded = texts.dictionary_encode()
@@ -171,7 +171,13 @@ def is_number(pg_type: str) -> bool:
 
 
 def read_numbers(
-    texts: Any, lines: Any, column: str, pg_type: str, notation: Notation, factor: int | Decimal, problems: Problems
+    texts: Any,
+    lines: Any,
+    column: str,
+    pg_type: str,
+    notation: Notation,
+    factor: int | Decimal,
+    problems: ParseProblems,
 ) -> Any:
     """Parse a column of numbers and multiply them by `factor`, in decimal arithmetic."""
     scale = scale_of(pg_type)
@@ -228,7 +234,7 @@ def _has_exponent(texts: Any) -> bool:
 
 
 def _plain_numbers(
-    texts: Any, lines: Any, column: str, pg_type: str, decimal: str, factor: int | Decimal, problems: Problems
+    texts: Any, lines: Any, column: str, pg_type: str, decimal: str, factor: int | Decimal, problems: ParseProblems
 ) -> Any:
     """Rewrite numbers in PostgreSQL's input syntax, with all their digits."""
     values = cast(texts, pa.float64()) if decimal == "." else None
@@ -306,7 +312,7 @@ def floats(texts: Any) -> Any:
 # -- names ------------------------------------------------------------------------------------------------------
 
 
-def read_names(texts: Any, lines: Any, column: str, market: str, problems: Problems) -> Any:
+def read_names(texts: Any, lines: Any, column: str, market: str, problems: ParseProblems) -> Any:
     """Normalise a column of symbols, markets or timeframes. In other columns, only strip whitespace."""
     readers: dict[str, Callable[[str], str]] = {
         "symbol": lambda text: names.symbol_of(text, market),

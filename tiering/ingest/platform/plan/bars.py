@@ -8,11 +8,11 @@ from decimal import ROUND_HALF_UP, Decimal
 from math import isfinite
 from typing import Any
 
-from tiering.ingest.files.plan.bar_units import IN_DOUBT, UNADJUSTED, Bar, Batches, source_of, units_of
+from tiering.ingest.files.plan.bar_units import IN_DOUBT, UNADJUSTED, BarSample, Batches, source_of, units_of
 from tiering.ingest.files.plan.names import timeframe_of
 from tiering.ingest.platform.plan.values import (
     CODES,
-    Adopted,
+    ConvertedDocument,
     Document,
     Unusable,
     code_of,
@@ -46,14 +46,14 @@ CENT = Decimal("0.01")
 PRICE = Decimal("0.00000001")
 
 
-def bars_in(documents: Iterable[Document]) -> Iterator[Bar]:
+def bars_in(documents: Iterable[Document]) -> Iterator[BarSample]:
     """Yield what each document shows of its units, except for those without a date or symbol."""
     for document in documents:
         with suppress(Unusable):
             yield _parse(document)
 
 
-def bar(document: Document, batches: Batches) -> Adopted:
+def bar(document: Document, batches: Batches) -> ConvertedDocument:
     """Convert a bar to a row of `index_bars`.
 
     Raises:
@@ -86,17 +86,17 @@ def bar(document: Document, batches: Batches) -> Adopted:
         mended.append("amount in thousand yuan")
     if row["source"] == UNADJUSTED:
         mended.append("unadjusted Tushare prices, stored as a separate source")
-    return Adopted(row, tuple(mended), omitted_from(document, FIELDS))
+    return ConvertedDocument(row, tuple(mended), omitted_from(document, FIELDS))
 
 
-def _parse(document: Document) -> Bar:
+def _parse(document: Document) -> BarSample:
     day, market = day_of(document.get("trade_date")), market_of(document)
     low, high, close, volume, amount = (
         _float(document.get(name)) for name in ("low", "high", "close", "volume", "amount")
     )
     vendor, period = str(document.get("data_source") or "unknown"), str(document.get("period") or "daily")
     series = code_of(document, market), market, vendor, period
-    return Bar(*series, day, written_at(document), low or close, high or close, volume, amount)
+    return BarSample(*series, day, written_at(document), low or close, high or close, volume, amount)
 
 
 def _float(value: Any) -> float:

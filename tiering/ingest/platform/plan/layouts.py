@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from tiering.originals.plan import Layout
+from tiering.originals.plan import CollectionLayout
 
 SUBJECTS = ("user_id", "author.user_id")
 
 HISTORY = {
-    "stock_daily_quotes": Layout(("symbol", "code"), "trade_date"),
-    "stock_financial_data": Layout(("symbol", "code"), "report_period"),
-    "stock_news": Layout(("symbol",), "publish_time"),
-    "social_media_messages": Layout(("symbol",), "publish_time", SUBJECTS),
-    "analysis_reports": Layout(("stock_symbol",), "created_at", SUBJECTS),
-    **dict.fromkeys(("analysis_tasks", "paper_orders"), Layout((), "created_at", SUBJECTS)),
-    **dict.fromkeys(("operation_logs", "token_usage"), Layout((), "timestamp", SUBJECTS)),
-    **dict.fromkeys(("scheduler_executions", "paper_trades"), Layout((), "timestamp", SUBJECTS)),
+    "stock_daily_quotes": CollectionLayout(("symbol", "code"), "trade_date"),
+    "stock_financial_data": CollectionLayout(("symbol", "code"), "report_period"),
+    "stock_news": CollectionLayout(("symbol",), "publish_time"),
+    "social_media_messages": CollectionLayout(("symbol",), "publish_time", SUBJECTS),
+    "analysis_reports": CollectionLayout(("stock_symbol",), "created_at", SUBJECTS),
+    **dict.fromkeys(("analysis_tasks", "paper_orders"), CollectionLayout((), "created_at", SUBJECTS)),
+    **dict.fromkeys(("operation_logs", "token_usage"), CollectionLayout((), "timestamp", SUBJECTS)),
+    **dict.fromkeys(("scheduler_executions", "paper_trades"), CollectionLayout((), "timestamp", SUBJECTS)),
 }
 
 OPEN_STATE = frozenset(
@@ -29,7 +29,7 @@ OPEN_STATE = frozenset(
 """Current state that is known to contain no settings."""
 
 
-def layout_of(collection: str) -> Layout:
+def layout_of(collection: str) -> CollectionLayout:
     """Return a collection's layout. An unknown collection is confidential, because it may contain anything."""
     subjects = ("_id",) if collection == "users" else SUBJECTS
-    return HISTORY.get(collection) or Layout(subjects=subjects, is_confidential=collection not in OPEN_STATE)
+    return HISTORY.get(collection) or CollectionLayout(subjects=subjects, is_confidential=collection not in OPEN_STATE)

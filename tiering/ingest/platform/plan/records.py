@@ -8,7 +8,7 @@ from typing import Any
 from tiering.ingest.platform.plan.values import (
     CURRENCIES,
     LOCAL,
-    Adopted,
+    ConvertedDocument,
     Document,
     Unusable,
     code_of,
@@ -29,7 +29,7 @@ INTEGER_MAX = 2**31 - 1
 FIGURES = ("revenue", "net_income", "total_assets", "total_equity")
 
 
-def article(document: Document) -> Adopted:
+def article(document: Document) -> ConvertedDocument:
     """Convert an article for `news`. Raises Unusable if it has no title, timestamp or certain time zone."""
     if not str(document.get("title") or "").strip():
         raise Unusable("article without a title")
@@ -38,14 +38,14 @@ def article(document: Document) -> Adopted:
     return _published(document, market_of(unlabelled), is_article_local(document))
 
 
-def post(document: Document) -> Adopted:
+def post(document: Document) -> ConvertedDocument:
     """Convert a post for `social_posts`. Raises Unusable if it has no message id, platform or timestamp."""
     if not (document.get("message_id") and document.get("platform")):
         raise Unusable("post without a message id or platform")
     return _published(document, market_of(document), is_post_local(document))
 
 
-def task(document: Document) -> Adopted:
+def task(document: Document) -> ConvertedDocument:
     """Convert a task for `analysis_sessions`. Its `result` has details that the report lacks."""
     values: dict[str, Any] = without_secrets(fields_except(document))
     values |= {"session_id": str(document.get("task_id") or document["_id"]), "symbol": _symbol(document)}
@@ -55,10 +55,10 @@ def task(document: Document) -> Adopted:
             values[name] = instant_of(document[name], is_local=False)
     if "created_at" not in values:
         raise Unusable("task without a creation time")
-    return Adopted(values)
+    return ConvertedDocument(values)
 
 
-def report(document: Document) -> Adopted:
+def report(document: Document) -> ConvertedDocument:
     """Convert a report for `research_reports`. The web UI writes its reports in Shanghai time."""
     at = document.get("created_at") or document.get("timestamp") or document.get("saved_at")
     is_local = document.get("source") == "mongodb" or is_ahead(document, at)
@@ -72,10 +72,10 @@ def report(document: Document) -> Adopted:
         "research_depth": _text(document.get("research_depth")),
         "created_at": instant_of(at, is_local=is_local),
     }
-    return Adopted(values, (LOCAL,) if is_local else ())
+    return ConvertedDocument(values, (LOCAL,) if is_local else ())
 
 
-def statement(document: Document) -> Adopted:
+def statement(document: Document) -> ConvertedDocument:
     """Convert a statement for `financial_statements`: the figures common to all vendors, plus the raw document."""
     period = day_of(document.get("report_period"))
     announced = document.get("ann_date")
@@ -93,10 +93,10 @@ def statement(document: Document) -> Adopted:
         "currency": CURRENCIES[market_of(document)],
         "raw": plain(fields_except(document)),
     }
-    return Adopted(row, () if announced else ("statement without a publication date",))
+    return ConvertedDocument(row, () if announced else ("statement without a publication date",))
 
 
-def operation(document: Document) -> Adopted:
+def operation(document: Document) -> ConvertedDocument:
     """Convert a user action in the web UI to a row of `audit_log`."""
     # The platform's own time zone fix added eight hours and saved the previous value.
     at = document.get("original_utc_time") or document.get("timestamp") or document.get("created_at")
@@ -111,20 +111,20 @@ def operation(document: Document) -> Adopted:
         "ip": _address(document.get("ip_address")),
         "user_agent": _text(document.get("user_agent")),
     }
-    return Adopted(row, (LOCAL,) if is_local else ())
+    return ConvertedDocument(row, (LOCAL,) if is_local else ())
 
 
-def usage(document: Document) -> Adopted:
+def usage(document: Document) -> ConvertedDocument:
     """Convert an LLM call to a row of `audit_log`."""
     at = document.get("_created_at") or document.get("timestamp")
     is_local = is_ahead(document, at) or (isinstance(at, str) and "+" not in at and not at.endswith("Z"))
     instant = instant_of(at, is_local=is_local)
     row = _event({**document, "timestamp": instant}, instant, "model")  # same details for a string and a date
     row |= {"action_type": "token_usage", "action": f"{document.get('provider')}/{document.get('model_name')}"}
-    return Adopted(row, (LOCAL,) if is_local else ())
+    return ConvertedDocument(row, (LOCAL,) if is_local else ())
 
 
-def job(document: Document) -> Adopted:
+def job(document: Document) -> ConvertedDocument:
     """Convert a scheduled job's run to a row of `audit_log`."""
     row = _event(document, instant_of(document.get("timestamp"), is_local=True), "scheduler")
     seconds = number_of(document.get("execution_time"))
@@ -135,17 +135,17 @@ def job(document: Document) -> Adopted:
         "error_message": _text(document.get("error_message")),
         "duration_ms": None if seconds is None else _whole(seconds * 1000),
     }
-    return Adopted(row, (LOCAL,))
+    return ConvertedDocument(row, (LOCAL,))
 
 
-def _published(document: Document, market: str, is_local: bool) -> Adopted:
+def _published(document: Document, market: str, is_local: bool) -> ConvertedDocument:
     values: dict[str, Any] = fields_except(document)
     values["publish_time"] = instant_of(document.get("publish_time"), is_local=is_local)
     if values.get("symbol"):
         values["symbol"] = code_of(document, market)
     if values.get("market") == "CN":
         values["market"] = market
-    return Adopted(values, (LOCAL,) if is_local else ())
+    return ConvertedDocument(values, (LOCAL,) if is_local else ())
 
 
 def _event(document: Document, at: Any, actor: str) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from tiering.ingest.platform.plan import records, users
-from tiering.ingest.platform.plan.values import Adopted, Document
+from tiering.ingest.platform.plan.values import ConvertedDocument, Document
 
 BARS, NEWS = "stock_daily_quotes", "stock_news"
 
@@ -19,7 +19,7 @@ MIXED_ZONES = timedelta(hours=9)
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class CollectionRoute:
     """Maps a source collection to a dataset.
 
     Attributes:
@@ -30,32 +30,32 @@ class Route:
 
     collection: str
     dataset: str
-    convert: Callable[[Document], Adopted] | None = None
+    convert: Callable[[Document], ConvertedDocument] | None = None
     changed_in: tuple[str, ...] = ("updated_at",)
     window: timedelta = timedelta(minutes=30)
 
 
 ROUTES = (
-    Route(BARS, "index_bars"),
-    Route("stock_financial_data", "financial_statements", records.statement),
-    Route(NEWS, "news", records.article),
-    Route("social_media_messages", "social_posts", records.post),
-    Route("analysis_tasks", "analysis_sessions", records.task),
-    Route("analysis_reports", "research_reports", records.report, ("updated_at", "saved_at"), MIXED_ZONES),
-    Route("operation_logs", "audit_log", records.operation, ()),
-    Route("token_usage", "audit_log", records.usage, ()),
-    Route("scheduler_executions", "audit_log", records.job),
-    Route("paper_orders", users.ACTIVITY, users.order, ()),
-    Route("paper_trades", users.ACTIVITY, users.trade, ()),
+    CollectionRoute(BARS, "index_bars"),
+    CollectionRoute("stock_financial_data", "financial_statements", records.statement),
+    CollectionRoute(NEWS, "news", records.article),
+    CollectionRoute("social_media_messages", "social_posts", records.post),
+    CollectionRoute("analysis_tasks", "analysis_sessions", records.task),
+    CollectionRoute("analysis_reports", "research_reports", records.report, ("updated_at", "saved_at"), MIXED_ZONES),
+    CollectionRoute("operation_logs", "audit_log", records.operation, ()),
+    CollectionRoute("token_usage", "audit_log", records.usage, ()),
+    CollectionRoute("scheduler_executions", "audit_log", records.job),
+    CollectionRoute("paper_orders", users.ACTIVITY, users.order, ()),
+    CollectionRoute("paper_trades", users.ACTIVITY, users.trade, ()),
 )
 """Collections with history, which go to tiered datasets."""
 
 STATE_ROUTES = (
-    Route("users", users.CONFIGURATIONS, users.account),
-    Route("user_favorites", users.CONFIGURATIONS, users.favourites),
-    Route("user_tags", users.CONFIGURATIONS, users.tag),
-    Route("paper_accounts", users.CONFIGURATIONS, users.cash),
-    Route("paper_positions", users.POSITIONS, users.position),
+    CollectionRoute("users", users.CONFIGURATIONS, users.account),
+    CollectionRoute("user_favorites", users.CONFIGURATIONS, users.favourites),
+    CollectionRoute("user_tags", users.CONFIGURATIONS, users.tag),
+    CollectionRoute("paper_accounts", users.CONFIGURATIONS, users.cash),
+    CollectionRoute("paper_positions", users.POSITIONS, users.position),
 )
 """Collections with users' current state. They are small, always read in full, and go to tables that stay hot."""
 

@@ -13,7 +13,7 @@ from typing import Any
 from tiering.ingest.platform.plan.values import (
     CODES,
     CURRENCIES,
-    Adopted,
+    ConvertedDocument,
     Document,
     Unusable,
     code_of,
@@ -40,38 +40,38 @@ OLD_FAVOURITES = "favourites stored in the account by an old version"
 OLD_CASH = "cash without a currency, assumed to be CNY"
 
 
-def account(document: Document) -> Adopted:
+def account(document: Document) -> ConvertedDocument:
     """Convert an account to the base of the user's row in `user_configurations`."""
     own = fields_except(document, "favorite_stocks")
     old = document.get("favorite_stocks")
     settings = plain(without_secrets(own)) | (_listed(old) if old else {})
-    return Adopted(_part(str(document["_id"]), settings, document), (OLD_FAVOURITES,) if old else ())
+    return ConvertedDocument(_part(str(document["_id"]), settings, document), (OLD_FAVOURITES,) if old else ())
 
 
-def favourites(document: Document) -> Adopted:
+def favourites(document: Document) -> ConvertedDocument:
     """Convert a watch list. It replaces the one that old versions stored in the account."""
-    return Adopted(_part(_user(document), _listed(document.get("favorites")), document))
+    return ConvertedDocument(_part(_user(document), _listed(document.get("favorites")), document))
 
 
-def tag(document: Document) -> Adopted:
+def tag(document: Document) -> ConvertedDocument:
     """Convert one of a user's tags."""
     kept = (
         dict.fromkeys(("name", "color", "sort_order")) | {"_id": document["_id"]} | fields_except(document, "user_id")
     )
-    return Adopted(_part(_user(document), {"tags": [plain(without_secrets(kept))]}, document))
+    return ConvertedDocument(_part(_user(document), {"tags": [plain(without_secrets(kept))]}, document))
 
 
-def cash(document: Document) -> Adopted:
+def cash(document: Document) -> ConvertedDocument:
     """Convert the balances of a paper trading account."""
     sums = {name: document.get(name) for name in ("cash", "realized_pnl")}
     are_old = [name for name, value in sums.items() if not isinstance(value, Mapping)]
     sums |= {name: {"CNY": sums[name] or 0.0, "HKD": 0.0, "USD": 0.0} for name in are_old}
     rest = fields_except(document, "user_id")
     settings = {"paper_account": plain(without_secrets(rest | sums))}
-    return Adopted(_part(_user(document), settings, document), (OLD_CASH,) if are_old else ())
+    return ConvertedDocument(_part(_user(document), settings, document), (OLD_CASH,) if are_old else ())
 
 
-def position(document: Document) -> Adopted:
+def position(document: Document) -> ConvertedDocument:
     """Convert a position to a row of `positions`."""
     market = market_of(document)
     quantity, price = number_of(document.get("quantity")), number_of(document.get("avg_cost"))
@@ -87,15 +87,15 @@ def position(document: Document) -> Adopted:
         "opened_at": getattr(document["_id"], "generation_time", changed),
         "updated_at": changed,
     }
-    return Adopted(row, omitted=omitted_from(document, POSITION_FIELDS))
+    return ConvertedDocument(row, omitted=omitted_from(document, POSITION_FIELDS))
 
 
-def order(document: Document) -> Adopted:
+def order(document: Document) -> ConvertedDocument:
     """Convert an order to a row of `user_activity`."""
     return _activity(document, "paper_order", document.get("created_at"))
 
 
-def trade(document: Document) -> Adopted:
+def trade(document: Document) -> ConvertedDocument:
     """Convert a trade to a row of `user_activity`."""
     return _activity(document, "paper_trade", document.get("timestamp"))
 
@@ -146,7 +146,7 @@ def _traded(paper: Any) -> datetime | None:
     return instant_of(paper["updated_at"], is_local=False) if paper and paper.get("updated_at") else None
 
 
-def _activity(document: Document, action: str, at: Any) -> Adopted:
+def _activity(document: Document, action: str, at: Any) -> ConvertedDocument:
     row = {
         "user_id": _user(document),
         "activity_id": event_id_of(document),
@@ -155,7 +155,7 @@ def _activity(document: Document, action: str, at: Any) -> Adopted:
         "symbol": code_of(document),
         "details": plain(without_secrets(fields_except(document))),
     }
-    return Adopted(row)
+    return ConvertedDocument(row)
 
 
 def _part(user: str, settings: Row, document: Document) -> Row:

@@ -57,7 +57,7 @@ class Unusable(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Adopted:
+class ConvertedDocument:
     """A converted document, the labels of the defects that were `mended`, and the fields that were `omitted`."""
 
     values: dict[str, Any]

@@ -17,7 +17,7 @@ from tiering.ingest.platform.stores.mongo import CODEC, HOME, CollectionStats, F
 _EXTENDED: json_util.JSONOptions = json_util.JSONOptions(tz_aware=True)
 
 
-class Exported:
+class ExportedCollections:
     """Collections stored in a directory. The caller parses the JSON and its timestamps.
 
     Attributes:

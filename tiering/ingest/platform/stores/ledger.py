@@ -22,7 +22,7 @@ exclusive = store.writing
 
 
 @dataclass(frozen=True, slots=True)
-class Switched:
+class CutoverRecord:
     """The time of the switchover, the digest of each source collection, and each dataset's rows with later dates."""
 
     at: datetime
@@ -31,7 +31,7 @@ class Switched:
 
 
 @dataclass(frozen=True, slots=True)
-class Followed:
+class FollowProgress:
     """The progress of following a source.
 
     Attributes:
@@ -57,13 +57,15 @@ def writing(stores: Stores) -> Iterator[None]:
         yield
 
 
-def switched(stores: Stores) -> Switched | None:
+def switched(stores: Stores) -> CutoverRecord | None:
     """Return the switchover, or None if there has been none."""
     found = read_value(stores, ALL, "switched")
-    return Switched(datetime.fromisoformat(found["at"]), found["digests"], found.get("ahead", {})) if found else None
+    return (
+        CutoverRecord(datetime.fromisoformat(found["at"]), found["digests"], found.get("ahead", {})) if found else None
+    )
 
 
-def put_switched(stores: Stores, done: Switched) -> None:
+def put_switched(stores: Stores, done: CutoverRecord) -> None:
     """Record the switchover."""
     put_value(
         stores, ALL, "switched", {"at": done.at.isoformat(), "digests": dict(done.digests), "ahead": dict(done.ahead)}
@@ -76,19 +78,19 @@ def forget_switched(stores: Stores) -> None:
         execute(connection, "DELETE FROM tiering.adopted WHERE platform = %s AND name = 'switched'", (ALL,))
 
 
-def followed(stores: Stores, address: str) -> Followed:
+def followed(stores: Stores, address: str) -> FollowProgress:
     """Return the progress of following a source."""
     found = read_value(stores, address, "followed")
     if not found:
-        return Followed()
+        return FollowProgress()
     marks = {
         collection: {database: Watermark.from_plain(mark) for database, mark in those.items()}
         for collection, those in found["marks"].items()
     }
-    return Followed(found["rounds"], marks)
+    return FollowProgress(found["rounds"], marks)
 
 
-def put_followed(stores: Stores, address: str, state: Followed) -> None:
+def put_followed(stores: Stores, address: str, state: FollowProgress) -> None:
     """Record the progress of following a source."""
     marks = {
         collection: {database: mark.as_plain() for database, mark in those.items()}

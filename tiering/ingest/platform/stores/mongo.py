@@ -23,7 +23,7 @@ from pymongo.errors import PyMongoError
 
 from tiering.errors import BadArgument, SettingsError
 from tiering.originals.stores.documents import CODEC as CODEC
-from tiering.originals.stores.server import Server
+from tiering.originals.stores.server import SourceServer
 from tiering.stores.bson import edit
 from tiering.stores.bson.encode import encode_document
 from tiering.stores.mongo.client import LazyClient, mean_document_bytes
@@ -117,7 +117,7 @@ class Watermark:
         return {"$or": [{"_id": {"$gt": self.newest or _id_at(_FIRST)}}, *dates]}
 
 
-class Readable(Protocol):
+class DocumentSource(Protocol):
     """A source of platform documents: its server, or exported files."""
 
     @property
@@ -133,13 +133,13 @@ class Readable(Protocol):
         """Yield at least those documents of a collection that match `filters`."""
 
 
-class Platform:
+class PlatformServer:
     """The platform's MongoDB server. Connects on first use."""
 
     def __init__(self, url: SecretStr, databases: Sequence[str]) -> None:
         self.databases = tuple(dict.fromkeys((HOME, *databases)))
         self.address = urlsplit(url.get_secret_value()).netloc.rpartition("@")[2]
-        self.server = Server(url, "the platform's MongoDB", self.databases)
+        self.server = SourceServer(url, "the platform's MongoDB", self.databases)
         self._kept = LazyClient(url, "the platform's MongoDB", appname="tiering adopt", serverSelectionTimeoutMS=10_000)
 
     def collections(self) -> list[CollectionStats]:
@@ -255,7 +255,7 @@ def _id_at(instant: datetime) -> ObjectId:
     return ObjectId.from_datetime(max(instant, _FIRST))
 
 
-def platform_of(source: str) -> Platform:
+def platform_of(source: str) -> PlatformServer:
     """Locate the platform's database from the path of its `.env` file, or from a URL without a password.
 
     Raises:
@@ -274,19 +274,19 @@ def platform_of(source: str) -> Platform:
     return _from_env_file(file)
 
 
-def platform_at(url: SecretStr | None) -> Platform:
+def platform_at(url: SecretStr | None) -> PlatformServer:
     """Locate the platform's database from a URL whose path is MONGODB_DATABASE. Raises SettingsError if unset."""
     if url is None or not url.get_secret_value():
         hint = "Set TIERING_PLATFORM_URL: mongodb://user:password@host:27017/tradingagents?authSource=admin."
         raise SettingsError("find", "the platform's MongoDB", "no URL is configured", hint)
-    return Platform(url, [urlsplit(url.get_secret_value()).path.strip("/") or HOME])
+    return PlatformServer(url, [urlsplit(url.get_secret_value()).path.strip("/") or HOME])
 
 
-def _from_env_file(file: Path) -> Platform:
+def _from_env_file(file: Path) -> PlatformServer:
     given = {name: value for name, value in dotenv_values(file, encoding="utf-8-sig").items() if value}
     database = given.get("MONGODB_DATABASE") or given.get("MONGODB_DATABASE_NAME") or HOME
     if url := given.get("MONGODB_CONNECTION_STRING") or given.get("MONGODB_URL") or given.get("MONGO_URI"):
-        return Platform(SecretStr(url), [database])
+        return PlatformServer(SecretStr(url), [database])
     if "MONGODB_HOST" not in given:
         hint = "The file must set MONGODB_HOST or MONGODB_CONNECTION_STRING."
         raise BadArgument("read", str(file), "the address of the platform's MongoDB is missing", hint)
@@ -295,4 +295,4 @@ def _from_env_file(file: Path) -> Platform:
         login = f"{quote_plus(user)}:{quote_plus(given.get('MONGODB_PASSWORD', ''))}@"
     place = f"{given['MONGODB_HOST']}:{given.get('MONGODB_PORT', '27017')}"
     authority = f"?authSource={quote_plus(given.get('MONGODB_AUTH_SOURCE', 'admin'))}" if login else ""
-    return Platform(SecretStr(f"mongodb://{login}{place}/{authority}"), [database])
+    return PlatformServer(SecretStr(f"mongodb://{login}{place}/{authority}"), [database])

@@ -23,7 +23,7 @@ Row = tuple[datetime, Sequence[str | None]]
 """A timezone-aware timestamp and the row's values."""
 
 
-class Spool:
+class SpoolTable:
     """A table with one nullable text column for each of `names`."""
 
     def __init__(self, database: sqlite3.Connection, names: Sequence[str]) -> None:
@@ -63,7 +63,7 @@ class Spool:
 
 
 @contextmanager
-def open_spool(names: Sequence[str], scratch: Path | None) -> Iterator[Spool]:
+def open_spool(names: Sequence[str], scratch: Path | None) -> Iterator[SpoolTable]:
     """Create an empty spool in the scratch directory. Raises like `scratch_database`."""
     with scratch_database(scratch) as database:
-        yield Spool(database, names)
+        yield SpoolTable(database, names)

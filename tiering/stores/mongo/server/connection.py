@@ -25,7 +25,7 @@ from pymongo.read_concern import ReadConcern
 from tiering.errors import PermanentError, StoreUnavailable
 from tiering.stores.mongo.client import LazyClient
 from tiering.stores.mongo.errors import mapped
-from tiering.stores.mongo.server.entries import Position
+from tiering.stores.mongo.server.entries import OplogPosition
 
 INTERNAL = ("admin", "local", "config")
 RECOVERY = "tiering_recovery"
@@ -40,7 +40,7 @@ MAJORITY = WriteConcern("majority", wtimeout=_MAJORITY_SECONDS * 1000)
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class CollectionShape:
     """The definition of a collection or view.
 
     Attributes:
@@ -143,7 +143,7 @@ class MongoServer:
             at: datetime = self.client.admin.command("hello")["localTime"]
         return at.replace(tzinfo=UTC)
 
-    def now(self) -> Position:
+    def now(self) -> OplogPosition:
         """Return the newest majority-committed oplog position, which no election can roll back.
 
         Raises:
@@ -160,7 +160,7 @@ class MongoServer:
             raise PermanentError("back up", self.name, "the server is not in a replica set", hint)
         return position_of(newest)
 
-    def await_majority(self) -> Position:
+    def await_majority(self) -> OplogPosition:
         """Wait until the primary's writes so far are majority-committed; return a position at or after them.
 
         Raises:
@@ -178,13 +178,13 @@ class MongoServer:
             time.sleep(_POLL_SECONDS)
         return newest
 
-    def oldest(self) -> Position:
+    def oldest(self) -> OplogPosition:
         """Return the oldest position still in the oplog."""
         with mapped("query", self.name):
             first = self.oplog().find_one({}, {"ts": 1}, sort=[("$natural", 1)])
         return position_of(first["ts"]) if first else self.now()
 
-    def oldest_transaction(self) -> Position | None:
+    def oldest_transaction(self) -> OplogPosition | None:
         """Return the oplog position where the oldest open transaction starts; None if there is none."""
         with mapped("query", self.name):
             transaction = self.client.get_database("config")["transactions"].find_one(
@@ -199,7 +199,7 @@ class MongoServer:
             names = self.client.list_database_names()
         return sorted(name for name in names if name not in (*INTERNAL, RECOVERY))
 
-    def shapes(self) -> Iterator[Shape]:
+    def shapes(self) -> Iterator[CollectionShape]:
         """List the user collections and views, with their options and indexes.
 
         Raises:
@@ -212,7 +212,7 @@ class MongoServer:
                 if (shape := self._shape(database, listing)) is not None:
                     yield shape
 
-    def _shape(self, database: str, listed: Mapping[str, Any]) -> Shape | None:
+    def _shape(self, database: str, listed: Mapping[str, Any]) -> CollectionShape | None:
         name, kind = str(listed["name"]), str(listed.get("type", "collection"))
         if name.startswith("system.") and not name.startswith(("system.js", "system.buckets")):
             return None
@@ -226,7 +226,7 @@ class MongoServer:
                 all_indexes = [dict(index) for index in self.database(database)[name].list_indexes()]
             indexes = tuple(index for index in all_indexes if index["name"] != "_id_")
         options = dict(listed.get("options", {}))
-        return Shape(database, name, kind, options, indexes, UUID(bytes=bytes(uuid)).hex if uuid else "")
+        return CollectionShape(database, name, kind, options, indexes, UUID(bytes=bytes(uuid)).hex if uuid else "")
 
     def incarnation(self) -> Incarnation | None:
         """Return the server's incarnation; None if none has been recorded."""
@@ -282,11 +282,11 @@ def with_database(url: SecretStr, database: str) -> SecretStr:
     return SecretStr(urlunsplit(parts._replace(path=f"/{database}")))
 
 
-def position_of(moment: Timestamp) -> Position:
+def position_of(moment: Timestamp) -> OplogPosition:
     """Convert the driver's timestamp to a position."""
-    return Position(moment.time, moment.inc)
+    return OplogPosition(moment.time, moment.inc)
 
 
-def timestamp_of(position: Position) -> Timestamp:
+def timestamp_of(position: OplogPosition) -> Timestamp:
     """Convert a position to the driver's timestamp."""
     return Timestamp(position.seconds, position.increment)

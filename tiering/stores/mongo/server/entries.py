@@ -21,7 +21,7 @@ INCREMENT_MAX = 2**32 - 1
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Position:
+class OplogPosition:
     """An oplog timestamp: seconds since 1970 and a counter within the second."""
 
     seconds: int
@@ -31,7 +31,7 @@ class Position:
         return f"{self.seconds},{self.increment}"
 
     @classmethod
-    def parse(cls, text: str) -> Position:
+    def parse(cls, text: str) -> OplogPosition:
         """Parse the output of `str`; ValueError for anything else."""
         seconds, comma, increment = text.partition(",")
         if not (comma and seconds.isdecimal() and increment.isdecimal()):
@@ -39,22 +39,22 @@ class Position:
         return cls(int(seconds), int(increment))
 
     @property
-    def following(self) -> Position:
+    def following(self) -> OplogPosition:
         """The smallest position after this one."""
         if self.increment < INCREMENT_MAX:
-            return Position(self.seconds, self.increment + 1)
-        return Position(self.seconds + 1, 0)
+            return OplogPosition(self.seconds, self.increment + 1)
+        return OplogPosition(self.seconds + 1, 0)
 
     @property
-    def preceding(self) -> Position:
+    def preceding(self) -> OplogPosition:
         """The largest position before this one."""
         if self.increment:
-            return Position(self.seconds, self.increment - 1)
-        return Position(self.seconds - 1, INCREMENT_MAX)
+            return OplogPosition(self.seconds, self.increment - 1)
+        return OplogPosition(self.seconds - 1, INCREMENT_MAX)
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class OplogEntry:
     """One oplog entry.
 
     Attributes:
@@ -70,7 +70,7 @@ class Entry:
         continues: whether an earlier entry of the same transaction must exist.
     """
 
-    position: Position
+    position: OplogPosition
     wall: datetime | None
     kind: str
     namespace: str
@@ -95,7 +95,7 @@ class Entry:
         return identity
 
 
-def positions(batch: RawBatch) -> list[Position]:
+def positions(batch: RawBatch) -> list[OplogPosition]:
     """Return the positions of raw entries; CorruptCopy if one has no `ts`."""
     cells = locate(batch, ["ts"])
     if len(batch) and not (cells.kinds[0] == edit.TIMESTAMP).all():
@@ -104,7 +104,7 @@ def positions(batch: RawBatch) -> list[Position]:
     return [_position(bytes(batch.data[at : at + 8])) for at in starts]
 
 
-def parse(raw: bytes) -> Entry:
+def parse(raw: bytes) -> OplogEntry:
     """Parse one raw entry; CorruptCopy if it is not an oplog entry."""
     fields = edit.split(raw)
     if b"ts" not in fields or fields[b"ts"][0] != edit.TIMESTAMP or b"op" not in fields:
@@ -117,7 +117,7 @@ def is_command(raw: bytes, name: bytes) -> bool:
     return name + b"\0" in raw and (entry := parse(raw)).kind == "c" and name in entry.change
 
 
-def inner(outer: Entry, operations: Element) -> Iterator[Entry]:
+def inner(outer: OplogEntry, operations: Element) -> Iterator[OplogEntry]:
     """Yield the operations of an `applyOps`, each with the outer entry's position and time."""
     for operation in edit.items(operations):
         yield _entry(edit.split(operation[1:]), outer.position, outer.wall, b"")
@@ -136,11 +136,11 @@ def wall_of_raw(raw: bytes) -> datetime | None:
     return wall_of(edit.split(raw))
 
 
-def merged(batches: Iterable[bytes]) -> list[tuple[Position, bytes]]:
+def merged(batches: Iterable[bytes]) -> list[tuple[OplogPosition, bytes]]:
     """Merge overlapping oplog ranges into position order, without duplicates. Ties keep their stored order."""
-    by_position: dict[Position, list[bytes]] = {}
+    by_position: dict[OplogPosition, list[bytes]] = {}
     for data in batches:
-        in_batch: dict[Position, list[bytes]] = {}
+        in_batch: dict[OplogPosition, list[bytes]] = {}
         batch = RawBatch.from_bytes(data)
         for position, raw in zip(positions(batch), batch.documents(), strict=True):
             in_batch.setdefault(position, []).append(raw)
@@ -162,16 +162,16 @@ def touched(entries: Iterable[bytes]) -> set[tuple[str, Element]]:
     return documents
 
 
-def joined(entries: Sequence[tuple[Position, bytes]]) -> bytes:
+def joined(entries: Sequence[tuple[OplogPosition, bytes]]) -> bytes:
     """Concatenate raw entries, as they are stored."""
     return b"".join(raw for _, raw in entries)
 
 
-def _entry(fields: Fields, position: Position, wall: datetime | None, transaction: bytes) -> Entry:
+def _entry(fields: Fields, position: OplogPosition, wall: datetime | None, transaction: bytes) -> OplogEntry:
     change, target = fields.get(b"o", b""), fields.get(b"o2", b"")
     previous = fields.get(b"prevOpTime", b"")
     continues = bool(previous[:1] == bytes([edit.DOCUMENT]) and any(edit.split(previous[1:]).get(b"ts", b"\0")[1:]))
-    return Entry(
+    return OplogEntry(
         position,
         wall,
         edit.text(fields[b"op"]) if b"op" in fields else "",
@@ -195,5 +195,5 @@ def _transaction(fields: Fields) -> bytes:
     return edit.split(fields[b"lsid"][1:]).get(b"id", b"") + fields[b"txnNumber"]
 
 
-def _position(value: bytes) -> Position:
-    return Position(int.from_bytes(value[4:8], "little"), int.from_bytes(value[:4], "little"))
+def _position(value: bytes) -> OplogPosition:
+    return OplogPosition(int.from_bytes(value[4:8], "little"), int.from_bytes(value[:4], "little"))

@@ -23,7 +23,7 @@ NULL, PRESENT, SPECIAL = 0, 1, 2
 """Cell states. SPECIAL is a numeric NaN or infinity, whose value is the numeric's sign word."""
 
 
-class Matrix:
+class ColumnMatrix:
     """A batch's columns as integers. Keeps alive the Arrow buffers that its addresses point to.
 
     Raises:

@@ -19,7 +19,7 @@ from tiering.model import Column, Kind
 from tiering.stores.postgres.connection import mapped, names
 from tiering.stores.postgres.copy import encode as kernel
 from tiering.stores.postgres.copy.libpq import CopyStream, copying
-from tiering.stores.postgres.copy.matrix import Matrix
+from tiering.stores.postgres.copy.matrix import ColumnMatrix
 from tiering.stores.postgres.copy.read import Relation, identify
 from tiering.stores.postgres.copy.receive import release
 
@@ -162,7 +162,7 @@ class _Encoder:
         self.out = np.empty(_CHUNK_BYTES, np.uint8)
 
     def encode(self, batch: pa.RecordBatch) -> int:
-        matrix = Matrix(batch, self.columns)
+        matrix = ColumnMatrix(batch, self.columns)
         is_bytes = self.put >= kernel.PUT_BYTES
         size_max = batch.num_rows * (2 + len(self.columns) * (5 + kernel.NUMERIC_BYTES_MAX))
         size_max += int(matrix.extra[is_bytes].sum())

@@ -21,7 +21,7 @@ _NAMES = """ARRAY(SELECT attname::text FROM unnest({}) WITH ORDINALITY u (number
 
 
 @dataclass(frozen=True, slots=True)
-class Reference:
+class ForeignKey:
     """A foreign key from the `columns` of `table` to the `referenced` columns of another."""
 
     name: str
@@ -35,7 +35,7 @@ def moves_by_rows(connection: Connection, dataset: Dataset) -> bool:
     return bool(dataset.table) and tables.partition_column(connection, dataset.table) != dataset.time_column
 
 
-def references(connection: Connection, table: str) -> list[Reference]:
+def references(connection: Connection, table: str) -> list[ForeignKey]:
     """List the foreign keys that refer to a table or to its partitions."""
     rows = fetch(
         connection,
@@ -46,7 +46,7 @@ def references(connection: Connection, table: str) -> list[Reference]:
             WHERE conparentid NOT IN (SELECT oid FROM keys) ORDER BY 2, 1""",
         {"table": regclass(table)},
     )
-    return [Reference(name, child, tuple(columns), tuple(referenced)) for name, child, columns, referenced in rows]
+    return [ForeignKey(name, child, tuple(columns), tuple(referenced)) for name, child, columns, referenced in rows]
 
 
 def is_heap(connection: Connection, table: str) -> bool:

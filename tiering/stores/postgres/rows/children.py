@@ -15,13 +15,13 @@ from tiering import errors
 from tiering.model import Dataset
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import fetch_value, identifier
-from tiering.stores.postgres.rows.catalog import Reference, references
+from tiering.stores.postgres.rows.catalog import ForeignKey, references
 
 _INHERITED_ATTNUM = 2000
 """Above the number of any real column."""
 
 
-def foreign_key(connection: Connection, child: Dataset) -> Reference:
+def foreign_key(connection: Connection, child: Dataset) -> ForeignKey:
     """Return a child's foreign key to its parent. Raises SchemaMismatch unless there is exactly one."""
     assert child.parent is not None
     keys = [key for key in references(connection, child.parent.table) if key.table == child.table]

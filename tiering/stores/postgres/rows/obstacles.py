@@ -40,7 +40,7 @@ _PUBLICATIONS = f"""{catalog.TREE}
 
 
 @dataclass(frozen=True, slots=True)
-class Obstacle:
+class TableObstacle:
     """A finding about a table. If it has a `name`, listing that under `acknowledge` in the policy removes it."""
 
     cause: str
@@ -56,7 +56,7 @@ def find_obstacles(
     key: Sequence[str],
     children: Collection[str] = (),
     acknowledged: Collection[str] = (),
-) -> list[Obstacle]:
+) -> list[TableObstacle]:
     """List the obstacles of an existing table, the blocking ones first.
 
     `children` are the tables that move with it. Each needs a call of its own, with an empty `time_column`.
@@ -70,35 +70,37 @@ def find_obstacles(
     return sorted((one for one in found if one.name not in acknowledged), key=lambda one: not one.is_blocking)
 
 
-def _of_definition(connection: Connection, table: str) -> Iterator[Obstacle]:
+def _of_definition(connection: Connection, table: str) -> Iterator[TableObstacle]:
     [(is_table, is_unlogged, is_limited, role, rights, rules, wider)] = fetch(
         connection, _FACTS, {"table": regclass(table)}
     )
     if not is_table:
-        yield Obstacle(f"{table} is a view or a foreign table", "Name the table that stores the rows.")
+        yield TableObstacle(f"{table} is a view or a foreign table", "Name the table that stores the rows.")
     if is_unlogged:
-        yield Obstacle(f"{table} is unlogged, so a crash loses the rows that return to it", "Make it LOGGED.", False)
+        yield TableObstacle(
+            f"{table} is unlogged, so a crash loses the rows that return to it", "Make it LOGGED.", False
+        )
     if listed := ", ".join(rights):
         grant = f"GRANT {listed} ON {regclass(table)} TO {role}"
-        yield Obstacle(f"the role {role} lacks {listed} on {table}", f"Run `{grant}`.")
+        yield TableObstacle(f"the role {role} lacks {listed} on {table}", f"Run `{grant}`.")
     if is_limited:
         cause = f"row-level security on {table} hides rows from the role {role}"
-        yield Obstacle(cause, f"Run `ALTER ROLE {role} BYPASSRLS`.")
+        yield TableObstacle(cause, f"Run `ALTER ROLE {role} BYPASSRLS`.")
     if rules:
         cause = f"rules rewrite DELETE or INSERT on {table}: {', '.join(rules)}"
-        yield Obstacle(cause, "Replace them with triggers.")
+        yield TableObstacle(cause, "Replace them with triggers.")
     if wider:
         cause = f"tables that inherit from {table} have columns that it lacks: {', '.join(wider)}"
-        yield Obstacle(cause, "Make each of those tables a dataset instead.")
+        yield TableObstacle(cause, "Make each of those tables a dataset instead.")
     if virtual := tables.virtual_columns(connection, table):
         cause = f"{table} has virtual generated columns, which cannot be copied: {', '.join(virtual)}"
-        yield Obstacle(cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view.")
+        yield TableObstacle(cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view.")
 
 
-def _of_references(connection: Connection, table: str, children: Collection[str]) -> Iterator[Obstacle]:
+def _of_references(connection: Connection, table: str, children: Collection[str]) -> Iterator[TableObstacle]:
     keys = catalog.references(connection, table)
     if others := [f"{key.table}: {key.name}" for key in keys if key.table not in children]:
-        yield Obstacle(
+        yield TableObstacle(
             f"foreign keys refer to {table}, whose rows will move to other tiers: {', '.join(others)}",
             "Add each of those tables to the policy with `parent:`, so that its rows move too, or drop its constraint.",
         )
@@ -106,38 +108,38 @@ def _of_references(connection: Connection, table: str, children: Collection[str]
         own = [key for key in keys if key.table == child]
         if len(own) != 1:
             cause = f"{child} needs one foreign key to {table}, and has {', '.join(key.name for key in own) or 'none'}"
-            yield Obstacle(cause, "Keep or add the one that says which row is the parent. It may be NOT VALID.")
+            yield TableObstacle(cause, "Keep or add the one that says which row is the parent. It may be NOT VALID.")
         elif not catalog.is_heap(connection, table) or not catalog.is_heap(connection, child):
             cause = f"{child} cannot move with {table}, because one of them has partitions or chunks"
-            yield Obstacle(cause, f"Drop the constraint {own[0].name}, and tier each table by a time of its own.")
+            yield TableObstacle(cause, f"Drop the constraint {own[0].name}, and tier each table by a time of its own.")
         elif not catalog.has_index(connection, child, own[0].columns):
             cause = f"{child} has no index for {own[0].name}, so PostgreSQL scans it for every row that leaves {table}"
-            yield Obstacle(cause, _create_index(child, own[0].columns), False)
+            yield TableObstacle(cause, _create_index(child, own[0].columns), False)
 
 
-def _of_listeners(connection: Connection, table: str) -> Iterator[Obstacle]:
+def _of_listeners(connection: Connection, table: str) -> Iterator[TableObstacle]:
     arguments = {"table": regclass(table)}
     for name, is_on_delete in fetch(connection, _TRIGGERS, arguments):
         rows = "leave it, as if they were deleted" if is_on_delete else "return to it, as if they were new"
         remedy = f"Give it the clause `{SKIP_TRIGGER}`, or add `acknowledge: [{name}]` to the dataset."
-        yield Obstacle(f"the trigger {name} on {table} fires for rows that {rows}", remedy, is_on_delete, name)
+        yield TableObstacle(f"the trigger {name} on {table} fires for rows that {rows}", remedy, is_on_delete, name)
     for (name,) in fetch(connection, _PUBLICATIONS, arguments):
         cause = f"subscribers of the publication {name} will delete the rows that leave {table}"
         remedy = f"Stop publishing its deletes, or add `acknowledge: [{name}]` to the dataset."
-        yield Obstacle(cause, remedy, name=name)
+        yield TableObstacle(cause, remedy, name=name)
     if role := fetch_value(connection, "SELECT quote_ident(current_user) FROM pg_stat_replication WHERE state IS NULL"):
         cause = f"the role {role} cannot see replica lag, so moves from {table} do not wait for replicas"
-        yield Obstacle(cause, f"Run `GRANT pg_read_all_stats TO {role}`.", False)
+        yield TableObstacle(cause, f"Run `GRANT pg_read_all_stats TO {role}`.", False)
 
 
-def _of_indexes(connection: Connection, table: str, time_column: str, key: Sequence[str]) -> Iterator[Obstacle]:
+def _of_indexes(connection: Connection, table: str, time_column: str, key: Sequence[str]) -> Iterator[TableObstacle]:
     if time_column and not catalog.has_index(connection, table, [time_column]):
         cause = f"no index of {table} begins with {time_column}, so each plan and each unit's move scans the table"
-        yield Obstacle(cause, _create_index(table, [time_column]), False)
+        yield TableObstacle(cause, _create_index(table, [time_column]), False)
     if not tables.unique_key_covers(connection, table, [*key, time_column]):
         cause = f"no unique index on NOT NULL columns of {table} guarantees the key ({', '.join(key)})"
         effect = ", so a unit with a duplicate is quarantined" if time_column else ""
-        yield Obstacle(cause + effect, "Name the primary key as `key`, or create such an index.", not time_column)
+        yield TableObstacle(cause + effect, "Name the primary key as `key`, or create such an index.", not time_column)
 
 
 def _create_index(table: str, columns: Sequence[str]) -> str:

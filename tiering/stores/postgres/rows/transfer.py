@@ -17,13 +17,13 @@ from tiering import errors
 from tiering.model import Dataset
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, fetch, fetch_value, identifier, names
-from tiering.stores.postgres.rows.catalog import Reference
+from tiering.stores.postgres.rows.catalog import ForeignKey
 from tiering.stores.postgres.rows.children import equal, foreign_key, hot_columns, with_ancestors
 from tiering.stores.postgres.rows.obstacles import SKIP_TRIGGER
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class TransferTable:
     """A table that a batch takes rows from, or returns them to.
 
     Attributes:
@@ -40,7 +40,7 @@ class Member:
     columns: tuple[str, ...]
     written: tuple[str, ...]
     defaults: Mapping[str, str]
-    reference: Reference | None
+    reference: ForeignKey | None
 
 
 def travelling(dataset: Dataset) -> tuple[Dataset, ...]:
@@ -50,7 +50,7 @@ def travelling(dataset: Dataset) -> tuple[Dataset, ...]:
 
 def read_members(
     connection: Connection, dataset: Dataset, ours: str, unknown: Collection[tuple[str, str]] = ()
-) -> Iterator[Member]:
+) -> Iterator[TransferTable]:
     """Describe the tables of a dataset's batches. `unknown` has the dataset and name of the columns for `defaults`."""
     for one in travelling(dataset):
         late, is_first = tables.late_partition(connection, one), one is dataset
@@ -62,7 +62,7 @@ def read_members(
             n: text for n, text in tables.column_defaults(connection, table).items() if (one.name, n) in unknown
         }
         reference = None if is_first else foreign_key(connection, one)
-        yield Member(one, table, ours if is_first else late, columns, written, defaults, reference)
+        yield TransferTable(one, table, ours if is_first else late, columns, written, defaults, reference)
 
 
 def at_positions(positions: Sequence[str], alias: str = "") -> sql.Composed:
@@ -71,7 +71,7 @@ def at_positions(positions: Sequence[str], alias: str = "") -> sql.Composed:
     return sql.SQL("{} = ANY({}::tid[])").format(names(["ctid"], alias), sql.Literal(array))
 
 
-def lock_free_rows(connection: Connection, members: Sequence[Member], where: sql.Composable) -> sql.Composed:
+def lock_free_rows(connection: Connection, members: Sequence[TransferTable], where: sql.Composable) -> sql.Composed:
     """Lock the chosen rows and their children without waiting; return the condition for those that were all free.
 
     Each level has its own statement, and so sees every child that was committed before its parent was locked. A cascade
@@ -93,7 +93,7 @@ def lock_free_rows(connection: Connection, members: Sequence[Member], where: sql
     return at_positions(list(free))
 
 
-def take(connection: Connection, members: Sequence[Member], where: sql.Composable, *, replaces: bool) -> int:
+def take(connection: Connection, members: Sequence[TransferTable], where: sql.Composable, *, replaces: bool) -> int:
     """Move the chosen rows and their children to our tables, and return the number of the former.
 
     With `replaces`, a row takes the place of one with its key that was taken earlier. That needs a unique index.
@@ -129,7 +129,9 @@ def _above(child: Dataset, inherited: str) -> str:
     return inherited if child.parent and child.parent.parent else child.inherited[inherited]
 
 
-def _take_children(member: Member, table: str, returned: sql.Composable, same: Sequence[str] = ()) -> sql.Composed:
+def _take_children(
+    member: TransferTable, table: str, returned: sql.Composable, same: Sequence[str] = ()
+) -> sql.Composed:
     child, key = member.dataset, member.reference
     assert child.parent is not None
     assert key is not None
@@ -138,7 +140,7 @@ def _take_children(member: Member, table: str, returned: sql.Composable, same: S
     return delete.format(_step("taken", child), identifier(table), _step("taken", child.parent), on, returned)
 
 
-def _keep(member: Member, columns: Sequence[str], *, replaces: bool) -> sql.Composed:
+def _keep(member: TransferTable, columns: Sequence[str], *, replaces: bool) -> sql.Composed:
     insert = (
         "INSERT INTO {0} ({1}) SELECT {1} FROM {2}" + " ON CONFLICT ({3}) DO UPDATE SET ({1}) = ROW({4})" * replaces
     )
@@ -172,7 +174,9 @@ def copy_back(
     return put_back(connection, [first, *children], rows)
 
 
-def put_back(connection: Connection, members: Sequence[Member], rows: sql.Composable, *, yields: bool = True) -> int:
+def put_back(
+    connection: Connection, members: Sequence[TransferTable], rows: sql.Composable, *, yields: bool = True
+) -> int:
     """Insert the result of `rows` into the first member, move their children back too, and count the former.
 
     With `yields`, a row is left out if the table has one with its key and time, which is newer.
@@ -206,7 +210,7 @@ def put_back(connection: Connection, members: Sequence[Member], rows: sql.Compos
     return int(count)
 
 
-def _insert(member: Member, yields: bool) -> sql.Composed:
+def _insert(member: TransferTable, yields: bool) -> sql.Composed:
     dataset = member.dataset
     identity = [
         *(n for n in dataset.key if n in member.columns),
