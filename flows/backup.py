@@ -91,7 +91,11 @@ def backup_retention(at: AwareDatetime | None = None, dry_run: bool = False) -> 
     tasks.show_retention(found, dry_run)
     tasks.mirror()
     expired = sum(len(one.plan.removed) for one in found)
-    return conclude_run(FlowResult(f"{plural(expired, 'backup')} {'would expire' if dry_run else 'expired'}", expired))
+    summary = f"{plural(expired, 'backup')} {'would expire' if dry_run else 'expired'}"
+    for outcome in found:
+        if reason := outcome.plan.refused or outcome.skipped:
+            summary += f". Nothing of {outcome.plan.store}/{outcome.plan.source} expires: {reason}"
+    return conclude_run(FlowResult(summary, expired))
 
 
 @inherits_parameters

@@ -329,3 +329,15 @@ def test_stray_backup_does_not_become_the_primary_by_being_the_oldest(tmp_path: 
     retain_at(catalogue, days_ago(0))
     assert min(kept_ids(catalogue)) == stray
     assert find_primary(catalogue, PG, "main") == "7"
+
+
+def test_backups_that_are_taken_weekly_expire_and_a_jump_still_pauses_that(tmp_path: Path) -> None:
+    catalogue = opened(DirectoryObjects(tmp_path))
+    weekly = []
+    for day in range(100, 40, -7):
+        weekly.append(add_proven(catalogue, days_ago(day)))
+        retain_at(catalogue, days_ago(day))
+    assert kept_ids(catalogue) == set(weekly[-5:])
+
+    add_proven(catalogue, days_ago(20))
+    assert "the clock may have jumped" in retain_at(catalogue, days_ago(20)).plan.refused

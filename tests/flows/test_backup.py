@@ -70,6 +70,8 @@ def test_a_backup_is_taken_proven_mirrored_and_shown(catalogue: Catalogue, fresh
     [row] = artifact("backup-retention")
     assert row["verdict"] == "kept"
     assert "kept for 90 d" in row["why"]
+    paused = backup_retention(at=datetime.now(UTC) + timedelta(days=2), dry_run=True, return_state=True)
+    assert "Nothing of application_data/main expires: the newest backup is from" in paused.message
 
 
 @pytest.mark.slow

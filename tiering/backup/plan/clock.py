@@ -11,7 +11,10 @@ from tiering.backup.plan import wal
 from tiering.model.backup import CLOCK_AHEAD_MAX, CatalogueEntry, LogRange
 
 SILENCE_MAX = timedelta(days=3)
-"""Every store is backed up at least daily, so a longer time without a backup is an outage or a jump of the clock."""
+"""A policy backs up every store at least daily, so a longer time without a backup may be a jump of the clock."""
+
+REGULAR_SILENCE_MAX = timedelta(days=35)
+"""Backups by hand or by an edited schedule may be weekly or monthly. Such a silence is no jump if it repeats."""
 
 
 def doubt_clock(
@@ -30,12 +33,23 @@ def doubt_clock(
     if newest.ended_at - wal.ended_at(newest) > CLOCK_AHEAD_MAX:
         return f"the clock is wrong: the database's was at {_text(wal.ended_at(newest))} when {newest.backup_id} ended"
     # A backup that was taken after the jump agrees with the wrong clock, but leaves a silence before it.
-    for before, after in reversed(list(pairwise(moments))):
+    for before, after in reversed(_irregular_silences(moments)):
         resumes_at = after + min(after - before, longest)
-        if after - before > SILENCE_MAX and since < after and now < resumes_at:
+        if since < after and now < resumes_at:
             silence = f"nothing was stored from {_text(before)} to {_text(after)}"
             return f"{silence}, so the clock may have jumped; retention resumes on {_text(resumes_at)}"
     return ""
+
+
+def _irregular_silences(moments: Sequence[datetime]) -> list[tuple[datetime, datetime]]:
+    """List the silences, except those that are at most half as long again as the previous one."""
+    silences, previous = [], timedelta()
+    for before, after in pairwise(moments):
+        if (length := after - before) > SILENCE_MAX:
+            if length > min(1.5 * previous, REGULAR_SILENCE_MAX):
+                silences.append((before, after))
+            previous = length
+    return silences
 
 
 def times_of(entries: Sequence[CatalogueEntry], logs: Sequence[LogRange]) -> list[datetime]:
