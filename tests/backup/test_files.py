@@ -23,6 +23,7 @@ from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files
 from tiering.backup.files.backups import ApplicationDataBackups
 from tiering.backup.files.take import SnapshotSources
+from tiering.backup.interface import RestoreRequest
 from tiering.backup.stores.file_tree import FILE, LINK, TreeNode, TreeWriter
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup, BackupKind, BackupSchedule, BackupState, BackupStrategy, StoreName
@@ -248,3 +249,20 @@ def test_chunks_are_deleted_with_the_last_backup_that_references_them(catalogue:
     in_use = {stored.name for backup in recent for stored in backup.objects}
     assert doomed == before - in_use
     assert doomed
+
+
+def test_snapshot_dated_in_the_future_is_not_the_latest(catalogue: Catalogue, tmp_path: Path) -> None:
+    (data := tmp_path / "data").mkdir()
+    sources, now = SnapshotSources({"": data}), datetime.now(UTC)
+    (data / "note").write_text("taken with a wrong clock")
+    future = backup_files.backup(catalogue, FILES, sources, now + timedelta(days=400))
+    backups = ApplicationDataBackups(catalogue)
+    assert backups.newest().backup.backup_id == future.backup_id  # there is no other
+    (data / "note").write_text("taken later")
+    backup_files.backup(catalogue, FILES, sources, now)
+
+    backups.restore(RestoreRequest("latest", str(tmp_path / "restored"), now))
+
+    assert (tmp_path / "restored" / "note").read_text() == "taken later"
+    assert backups.window().ends == now
+    assert backup_files.backup_if_changed(catalogue, FILES, sources, now) is None

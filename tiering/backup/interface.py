@@ -5,6 +5,7 @@ Each store implements it in `<store>/backups.py`, and `api.backups_of` selects t
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -26,7 +27,10 @@ from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.settings import Settings
 
+log = logging.getLogger(__name__)
+
 LATEST = "latest"
+_DATED_IN_FUTURE = "backup %s of %s is dated in the future, so it is not the latest. Check this machine's clock."
 
 Details = Mapping[str, object]
 """What a check of a backup found, as recorded in the catalogue."""
@@ -165,7 +169,19 @@ class StoreBackups(ABC):
 
     def newest(self, at: datetime | None = None) -> CatalogueEntry:
         """Return the newest usable backup that started at or before `at`; raise NotFound if there is none."""
-        return self.catalogue.usable(self.store, self.source, at)[-1]
+        return (self.catalogue.usable(self.store, self.source, at) if at else self.snapshots())[-1]
+
+    def snapshots(self) -> list[CatalogueEntry]:
+        """Return the usable backups, oldest first. One that is dated in the future counts only if all are.
+
+        Raises:
+            NotFound: there is no usable backup.
+        """
+        usable, now = self.catalogue.usable(self.store, self.source), datetime.now(UTC)
+        credible = [entry for entry in usable if not entry.backup.is_dated_after(now)] or usable
+        if credible[-1] != usable[-1]:
+            log.warning(_DATED_IN_FUTURE, usable[-1].backup.backup_id, self.subject)
+        return credible
 
     def window(self) -> Window:
         """Return the recovery window. A store without WAL or oplog can be restored only to its snapshots.
@@ -173,7 +189,7 @@ class StoreBackups(ABC):
         Raises:
             NotFound: there is no usable backup.
         """
-        moments = tuple(sorted(entry.backup.began_at for entry in self.catalogue.usable(self.store, self.source)))
+        moments = tuple(sorted(entry.backup.began_at for entry in self.snapshots()))
         return Window(self.store, self.source, moments[0], moments[-1], moments)
 
     def timelines(self) -> Timelines:

@@ -98,7 +98,7 @@ def backup_if_changed(
     catalogue: Catalogue, store: StoreName, sources: SnapshotSources, now: datetime, *, source: str = "main"
 ) -> Backup | None:
     """Take a snapshot, or return None if it would equal the newest usable one."""
-    usable = catalogue.backups(store, source)
+    usable = [taken for taken in catalogue.backups(store, source) if not taken.is_dated_after(now)]
     if usable and digest_of(read_nodes(sources)) == usable[-1].facts["digest"]:
         return None
     return backup(catalogue, store, sources, now, source=source)

@@ -105,5 +105,5 @@ class RedisBackups(StoreBackups):
 
     @override
     def window(self) -> Window:
-        moments = tuple(sorted(moment_of(entry.backup) for entry in self.catalogue.usable(self.store, self.source)))
+        moments = tuple(sorted(moment_of(entry.backup) for entry in self.snapshots()))
         return Window(self.store, self.source, moments[0], moments[-1], moments)
