@@ -308,6 +308,30 @@ def test_the_definition_of_a_collection_is_pinned(site):
 
 
 @slow
+def test_a_field_that_is_declared_later_has_its_values_in_older_lake_files(fresh_settings, tmp_path):
+    site = Site.on(fresh_settings, tmp_path)
+
+    def add_and_move(fields, ages):
+        site.set_policy(("1mo, fields: {a: long, b: long}", f"1d, fields: {fields}"))
+        with site.mongo() as database:
+            database.pageViews.insert_many({"_id": key, "at": days_ago(age), "c": 5} for key, age in ages.items())
+        site.move("views", *TO_COLD)
+
+    def counts():
+        return site.ok("query", "SELECT count(*), count(c) FROM views", "--json").json["rows"]
+
+    add_and_move("{a: long}", {"hot": 1, "cold": 600, "rewritten": 600})
+    add_and_move("{a: long, c: long}", {"rewritten": 601})
+
+    assert counts() == [[3, 3]]
+    site.ok("compact", "--dataset", "views")
+    assert site.sql("SELECT count(*) > 0 FROM tiering.joined") == [(True,)]
+    assert counts() == [[3, 3]]
+    site.ok("delete", "views", "--where", "c IS NULL", "--reason", "a test", "--yes")
+    assert counts() == [[3, 3]]
+
+
+@slow
 def test_a_collection_can_be_renamed_and_gets_another_time_field_once_it_is_back(site):
     with site.mongo() as database:
         database.pageViews.rename("visits")

@@ -23,7 +23,7 @@ from tiering.lifecycle import marks
 from tiering.lifecycle.columns import read_layout, record_layout
 from tiering.lifecycle.defaults import default_row, with_defaults
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.documents.collections import fingerprint_file, sum_of
+from tiering.lifecycle.documents.collections import fingerprint_file, raw_of, sum_of
 from tiering.lifecycle.lake_file import ensure_table, fetched
 from tiering.lifecycle.plan.compact import (
     SMALL_BYTES,
@@ -36,7 +36,8 @@ from tiering.lifecycle.plan.compact import (
 from tiering.lifecycle.work import compared_columns, require_equal
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.stores.arrow.types import columns_in
-from tiering.stores.bson.columns import document_columns
+from tiering.stores.bson.columns import RAW_COLUMN, document_columns
+from tiering.stores.bson.typed import typed
 from tiering.stores.lake.compact import CompactedFile, change_files, list_compacted, lock_publisher, put_compacted
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.records import UnitRecord
@@ -183,7 +184,11 @@ def _rows(
                 text = f"the row count is {prints[-1].row_count}, but the ledger has {record.row_count}"
                 raise errors.CorruptCopy("compact", str(record.unit), text, "Run `tiering fsck --deep`.")
             file.seek(0)
-            yield from with_defaults(parquet.read_parquet_batches(file, known), defaults)
+            batches = parquet.read_parquet_batches(file, known)
+            if dataset.form is Form.DOCUMENTS and len(known) < len(columns):  # a field was declared later
+                yield from (typed(raw_of(batch.column(RAW_COLUMN)), dataset)[0] for batch in batches)
+            else:
+                yield from with_defaults(batches, defaults)
 
 
 def _read_back(stores: Stores, dataset: Dataset, made: CompactedFile, columns: tuple[Column, ...]) -> Fingerprint:

@@ -77,7 +77,7 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
     if scan.now:
         readable.require_all_readable(stores, cold, scan.now)
     _fill_superseded(engine, stores, scan, cold)
-    files, _ = open_files(engine, stores, scan, cold)
+    files = _open_complete_files(engine, stores, scan, cold, progress)
     define_view(engine, scan, files)
     if homes and is_bounded:
         moved_count = sum(record.row_count for record in moved)
@@ -85,6 +85,29 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
         define_view(engine, scan, files)
     progress("cold files", len(cold))
     return [unit.begin for unit in homes]
+
+
+def _open_complete_files(
+    engine: duck.Connection, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord], progress: Progress
+) -> list[str]:
+    """Return the lake files that have the scan's fields. Load the documents of those from before one was declared."""
+    files, _ = open_files(engine, stores, scan, cold)
+    declared = {field.name for field in scan.dataset.fields}
+    field_ids = [column.field_id for column in scan.columns if column.name in declared]
+    if not (files and field_ids):
+        return files
+    with duck.mapped("read", scan.dataset.name):
+        statement = """SELECT file_name FROM parquet_schema($1) GROUP BY file_name
+                       HAVING list_has_all(list(field_id), $2)"""
+        complete = {file for (file,) in engine.execute(statement, [files, field_ids]).fetchall()}
+    if complete.issuperset(files):
+        return files
+    from tiering.lifecycle.documents.collections import file_batches  # deferred, as this is rarely needed
+
+    for record in cold:
+        if record.location not in complete:  # also the parts of a compacted file
+            append(engine, scan, "warm", _rows(scan, file_batches(stores, scan.dataset, record)), progress)
+    return [record.location for record in cold if record.location in complete]
 
 
 def _fill_superseded(engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]) -> None:

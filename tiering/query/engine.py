@@ -264,14 +264,14 @@ def define_view(engine: Any, scan: DatasetScan, files: Sequence[str], defaults: 
     late, sealed = quoted(f"{name} late"), quoted(f"{name} sealed")
     has = {table: bool(engine.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone()) for table in (late, sealed)}
     over = [table for table in (late, sealed) if has[table]]
+    tests = _unless(scan, over) + _unless_superseded(engine, scan, is_first=not over)
     parts = [
         f"SELECT {listed} FROM {late}",
         f"SELECT {listed} FROM {quoted(f'{name} hot')}",
         f"SELECT {listed} FROM {sealed} AS r{_unless(scan, [late] if has[late] else [])}",
-        f"SELECT {listed} FROM {quoted(f'{name} warm')} AS r{_unless(scan, over)}",
+        f"SELECT {listed} FROM {quoted(f'{name} warm')} AS r{tests}",
     ]
     if files:
-        tests = _unless(scan, over) + _unless_superseded(engine, scan, is_first=not over)
         hashed = f"md5(r.{quoted(RAW_COLUMN)}) AS {quoted(MD5_COLUMN)}"
         lake = _parquet(scan, files, defaults or ColumnDefaults())
         parts.append(f"SELECT {listed.replace(quoted(MD5_COLUMN), hashed)} FROM {lake} AS r{tests}")
