@@ -45,37 +45,43 @@ def check_owner(stores: Stores) -> Iterator[DoctorRemark]:
 
 def check_only_copy(settings: Settings, stores: Stores, stack_dir: Path) -> Iterator[DoctorRemark]:
     """Report the rows of external tables and collections that are in the embedded lake, and in no backup elsewhere."""
-    state = StackState(stack_dir)
-
-    def is_embedded(url: SecretStr | None, service: str) -> bool:
-        port = state.known_port(PORT_NAMES.get(service, service))
-        return bool(url and port and f"127.0.0.1:{port}/" in f"{url.get_secret_value()}/")
-
-    if not is_embedded(SecretStr(settings.s3_url), "s3"):
+    if not (forms := _external_forms(settings, stack_dir)):
         return
     if StoreName.LAKE in backed_up_stores(settings) and settings.backup_key and not shared_disk(settings, stack_dir):
         return
-    is_external = {
-        Form.TABLE: not is_embedded(settings.hot_pg_url, "postgres"),
-        Form.DOCUMENTS: not is_embedded(settings.hot_mongo_url, "mongo"),
-    }
     for dataset in stores.policies.datasets:
         with suppress(errors.NotFound):  # nothing is installed
-            units = stores.ledger.units(dataset.name, fingerprints=False) if is_external.get(dataset.form) else ()
+            units = stores.ledger.units(dataset.name, fingerprints=False) if dataset.form in forms else ()
             if row_count := sum(unit.row_count for unit in units if unit.tier is Tier.COLD):
                 text = f"the only copy of {plural(row_count, 'cold row')} of {dataset.name} is in {stack_dir.resolve()}"
                 yield DoctorRemark(dataset.name, "only copy", DoctorVerdict.LIMIT, text, _KEEP_THEM)
 
 
+def _external_forms(settings: Settings, stack_dir: Path) -> set[Form]:
+    """Return the forms of the datasets that are in an external server, if the lake is the stack's."""
+    state = StackState(stack_dir)
+
+    def is_embedded(url: SecretStr, service: str) -> bool:
+        port = state.known_port(PORT_NAMES.get(service, service))
+        return bool(port and f"127.0.0.1:{port}/" in f"{url.get_secret_value()}/")
+
+    if not is_embedded(SecretStr(settings.s3_url), "s3"):
+        return set()
+    servers = {Form.TABLE: (settings.hot_pg_url, "postgres"), Form.DOCUMENTS: (settings.hot_mongo_url, "mongo")}
+    return {form for form, (url, service) in servers.items() if url and not is_embedded(url, service)}
+
+
 def find_reasons_to_keep(stack_dir: Path) -> list[str]:
-    """Say why a stack's folder must not be deleted. If the ledger cannot be read, an external one is reason enough."""
+    """Say why a stack's folder must not be deleted. Without the ledger, a server that may be external is a reason."""
     try:
         settings = load_settings()
+        if not _external_forms(settings, stack_dir):
+            return []
         with open_stores(settings, load_policies(settings.policies), migrates=False) as stores:
             return [remark.text for remark in check_only_copy(settings, stores, stack_dir)]
     except errors.TieringError as exc:
-        if (stack_dir / "s3").exists() and not (stack_dir / "postgres").exists():
-            return [f"{stack_dir} has the lake of an external database, whose ledger cannot be read: {exc.cause}"]
+        if (stack_dir / "s3").exists():
+            return [f"{stack_dir} may have the lake of an external database, and the ledger is unreadable: {exc.cause}"]
         return []
 
 
