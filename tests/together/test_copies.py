@@ -246,7 +246,14 @@ def test_a_copy_with_stores_of_its_own_is_independent(production):
     assert {store["is_shared"] for store in staging.ok("take-over", "--json").json["stores"]} == {False}
 
     staging.take_over()
+    staging.set_policy(("6mo", "3mo"))
+    early = staging.tiering(*MOVE)  # its ledger still names the original's bucket
+    staging.sweep_at_once()
+    assert production.shared_state() == before
     staging.ok("reconcile")
+    staging.assert_whole()
+    assert (early.code, "`tiering reconcile`" in early.err) == (1, True), early
+    staging.ok(*MOVE)
     staging.ok("untier", "page_views")
     assert staging.sweep_at_once().code == 0
 

@@ -34,7 +34,7 @@ from sqlalchemy.engine import URL, make_url
 from sqlalchemy.event import listen
 from sqlalchemy.orm import Session
 
-from tiering.errors import AlreadyExists, NotFound
+from tiering.errors import AlreadyExists, NotFound, NotReconciled
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import BeforeWrite
 from tiering.stores.postgres.sessions import track
@@ -273,8 +273,12 @@ class ObjectFiles(FileIO):
         return _File(location, self._objects(location))
 
     def new_output(self, location: str) -> OutputFile:
-        """Return an object to write."""
-        return _File(location, self._objects(location))
+        """Return an object to write. The guard covers only the configured bucket, so any other is refused."""
+        objects, configured = self._objects(location), self._objects(self.properties["warehouse"])
+        if objects.bucket != configured.bucket:
+            hint = "Correct TIERING_LAKE_BUCKET. If you have moved the lake to that bucket, run `tiering reconcile`."
+            raise NotReconciled("write", location, f"it is not in the configured bucket {configured.bucket}", hint)
+        return _File(location, objects)
 
     def delete(self, location: str | InputFile | OutputFile) -> None:
         """Do nothing. pyiceberg calls this after a failed commit, but only `lifecycle/sweep/` deletes data."""
