@@ -230,6 +230,25 @@ def test_a_lost_machine_is_recovered_and_rebuilt(site):
         assert (settings.hot_mongo_url, settings.redis_url) == (None, None)
 
 
+def test_a_move_after_the_lake_backup_is_measured_as_rpo_and_is_no_defect(site):
+    probes = [
+        "all: {store: lake, query: SELECT sum(value) || ' in all' AS summary FROM readings}",
+        "new: {store: lake, query: SELECT * FROM readings WHERE sensor = 'new', min_rows: 1}",
+    ]
+    drill = ("drill", "--incident", "performance_degradation", "--json")
+    site.wait_archived(1)
+    site.ok("backup", "lake")
+    [[backed_up]] = site.ok("query", "SELECT sum(value) AS total FROM readings", "--json").json["rows"]
+    site.sql("INSERT INTO hot.readings VALUES ('new', now() - interval '500 days', 100)")
+    site.move("readings", "hot-to-warm", "warm-to-cold", at=datetime.now(UTC))
+    site.wait_archived(1)
+    with site.policy(with_probes(probes, "all, new, archival_data")):
+        report = site.ok(*drill).json
+    assert f"{backed_up} in all" in report["measured"][1]["text"]
+    assert "0 rows" in report["measured"][2]["text"]
+    assert [note for note in report["notes"] if note.startswith("the lake has changed since its backup")]
+
+
 def test_a_store_that_leaves_the_strategy_keeps_its_backups_and_frees_its_slot(site):
     before = {one["backup_id"] for one in site.ok("backups", "--json").json["backups"]}
     with site.policy(DATA):

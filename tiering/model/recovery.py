@@ -38,6 +38,8 @@ class Pick(StrEnum):
     LATEST = "latest"
     RANDOM = "random"
     OLDEST = "oldest"
+    INVENTORY = "inventory"
+    """The time of the newest lake backup, for the probes of the lake if the latest ledger is ahead of it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from contextlib import closing, contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import cached_property, partial
 
 from tiering import errors
 from tiering.backup.interface import StoreBackups
@@ -139,7 +139,9 @@ class RecoveryDrill:
         """Run a component's probes on the stores at the latest point. The end of its last probe determines its RTO."""
         run = self._run
         with self._stage() as defects:
-            self._restored[Pick.LATEST].probe([probe for probe in run.scope.probes if probe.component == component])
+            for probe in (probe for probe in run.scope.probes if probe.component == component):
+                restored = self._matching_lake if StoreName.LAKE in probe.stores else self._restored[Pick.LATEST]
+                restored.probe([probe])
         if component in run.failed and not defects:
             return NOT_RESTORED
         _, answers = run.answered.get(component, (0.0, []))
@@ -147,6 +149,8 @@ class RecoveryDrill:
 
     def release(self, point: RecoveryPoint) -> None:
         """Stop the scratch servers of a recovery point, and remove their files."""
+        if point.pick is Pick.LATEST and Pick.INVENTORY in self._restored:
+            self._restored[Pick.INVENTORY].close()
         self._at(point).close()
 
     def report(self) -> DrillReport:
@@ -181,6 +185,29 @@ class RecoveryDrill:
             if point.pick not in self._restored:
                 self._restored[point.pick] = RestoredPoint(self._run, point)
             return self._restored[point.pick]
+
+    @cached_property
+    def _matching_lake(self) -> RestoredPoint:
+        """The stores for the probes of the lake: at the latest point, or if units have moved since, at its inventory.
+
+        Objects from after the inventory are in no backup. That is the loss which the RPO measures, and not a defect.
+        """
+        run, latest = self._run, self._restored[Pick.LATEST]
+        if (lake := latest.find_outdated_lake()) is None:
+            return latest
+        needed = {store for probe in run.scope.probes if StoreName.LAKE in probe.stores for store in probe.stores}
+        others = [pair for pair in self._windows if pair[0].store in needed - {StoreName.LAKE}]
+        windows = [window for _, window in others]
+        changed = f"the lake has changed since its backup of {lake.at:%Y-%m-%d %H:%M:%S}Z"
+        if lake.at < plan.earliest(windows) or plan.find_hole(windows, lake.at):
+            run.notes.append(f"{changed}, which the other stores cannot reach: run `tiering backup lake`")
+            return latest
+        run.notes.append(f"{changed}, so it was probed with the other stores as of that time")
+        earlier = self._at(RecoveryPoint(Pick.INVENTORY, lake.at))
+        earlier.copies[f"{lake.store}/{lake.source}"] = lake
+        for backups, _ in others:
+            earlier.restore(backups)
+        return earlier
 
     def _plan(self, defects: Sequence[Defect]) -> DrillPlan:
         sources = tuple(backups.subject for backups, _ in self._windows)

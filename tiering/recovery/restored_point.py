@@ -5,13 +5,15 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import datetime, timedelta
 from typing import cast
 
 from tiering import errors
 from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.plan.heartbeat import common_beat, validate_chain
+from tiering.backup.stores.lake import pointers
+from tiering.model.backup import StoreName
 from tiering.model.recovery import Beat, Incident, Pick, Probe, RecoveryPoint
 from tiering.model.text import plural
 from tiering.recovery import baseline
@@ -122,7 +124,19 @@ class RestoredPoint:
             if platform is None:
                 self._run.failed.add(probe.component)
             else:
-                _probe(self._run, platform, probe)
+                _probe(self._run, platform, probe, self._point.pick)
+
+    def find_outdated_lake(self) -> RestoredStore | None:
+        """Return the restored lake if the restored ledger has commits from after its inventory."""
+        by_store = {copy.store: copy for copy in self.copies.values()}
+        lake, postgres = by_store.get(StoreName.LAKE), by_store.get(StoreName.POSTGRESQL)
+        if lake is None or postgres is None or postgres.at <= lake.at or (platform := self._open_platform()) is None:
+            return None
+        catalogue = self._backups[f"{lake.store}/{lake.source}"].catalogue
+        with suppress(errors.TieringError):  # the probes report it
+            if pointers(platform.stores.warm) != catalogue.entry(lake.backup_id).backup.facts["pointers"]:
+                return lake
+        return None
 
     def _read_baselines(self) -> tuple[PrimaryBaseline | None, PrimaryBaseline | None]:
         """Return the baselines before and after this point, which are read once."""
@@ -176,7 +190,7 @@ def _verify_target(
             run.add_defect("undershoot", source, text)
 
 
-def _probe(run: DrillRun, platform: RestoredPlatform, probe: Probe) -> None:
+def _probe(run: DrillRun, platform: RestoredPlatform, probe: Probe, pick: Pick) -> None:
     subject, text, seconds = f"{probe.component}: {probe.name}", "", 0.0
     is_timed = run.incident is Incident.PERFORMANCE_DEGRADATION
     with run.phase("ask", subject):
@@ -192,7 +206,7 @@ def _probe(run: DrillRun, platform: RestoredPlatform, probe: Probe) -> None:
         except errors.TimedOut as exc:
             run.add_defect("slow_probe", subject, str(exc))
         else:
-            text = _accept(run, probe, answer, min(platform.copies[store].at for store in probe.stores))
+            text = _accept(run, probe, answer, min(platform.copies[store].at for store in probe.stores), pick)
     if not text:
         run.failed.add(probe.component)
         return
@@ -202,7 +216,7 @@ def _probe(run: DrillRun, platform: RestoredPlatform, probe: Probe) -> None:
     run.answered[probe.component] = (run.elapsed(), [*answers, f"{probe.name}: {text} ({seconds:.2f} s)"])
 
 
-def _accept(run: DrillRun, probe: Probe, answer: QueryAnswer, at: datetime) -> str:
+def _accept(run: DrillRun, probe: Probe, answer: QueryAnswer, at: datetime, pick: Pick) -> str:
     """Describe a probe's answer on stores that were restored to `at`.
 
     Raises:
@@ -211,6 +225,10 @@ def _accept(run: DrillRun, probe: Probe, answer: QueryAnswer, at: datetime) -> s
     query, rows = probe.query, plural(answer.rows, "row")
     if query is None or answer.rows >= query.rows_min:
         return answer.summary or rows
+    if pick is Pick.INVENTORY:  # it may be hours old, so a later count alone says nothing about it
+        before, _ = baseline.around(run.kit.vault, at)
+        if before is None or key_of_query(query) not in before.probe_rows:
+            return f"{rows}; the primary's were not counted before the lake's backup"
 
     def read_expected() -> int | None:
         baselines = (*baseline.around(run.kit.vault, at), baseline.newest(run.kit.vault))
