@@ -137,8 +137,8 @@ groups:
       severity: warning
     annotations:
       summary: The process of a flow run has died.
-      description: The next run resumes its work; `prefect deployment run DEPLOYMENT` starts one now. If the machine was not
-        restarted, check its memory.
+      description: The next run resumes its work; `prefect deployment run DEPLOYMENT` starts one now. Unless Tiering or the
+        machine was restarted, check the memory.
       runbook: docs/runbooks/alerts.md#runcrashed
   - alert: RunsLate
     expr: tiering_run_delay > 300

@@ -105,8 +105,8 @@ ALERTS = (
           "gap.", repeat_seconds=WEEK),
     AlertRule("RunCrashed", "run_crashed", 0.0, 60, AlertSeverity.WARNING,
           "The process of a flow run has died.",
-          "The next run resumes its work; `prefect deployment run DEPLOYMENT` starts one now. If the machine was not "
-          "restarted, check its memory.", repeat_seconds=WEEK),
+          "The next run resumes its work; `prefect deployment run DEPLOYMENT` starts one now. Unless Tiering or the "
+          "machine was restarted, check the memory.", repeat_seconds=WEEK),
     AlertRule("RunsLate", "run_delay", 300.0, 600, AlertSeverity.WARNING,
           "Flow runs do not start on time.",
           "`tiering doctor` shows whether a worker is online. If so, look in Prefect for the runs that occupy it.",
