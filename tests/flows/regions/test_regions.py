@@ -16,8 +16,10 @@ from prefect.settings import PREFECT_API_URL, temporary_settings
 from deployments.events import emit_alert_events
 from flows.regions import ALONE, failback, failover, region_drill, replication
 from tasks.drill import APPROVAL_ATTEMPTS
+from tests.faults.recovery.region_defects import guarded
 from tests.flows.late_approval import approve_late
 from tests.flows.world import answered, artifact, environment, upstream_tasks
+from tests.regions.world import open_regions
 from tests.stores.faulty_proxy import Fault, FaultyProxy
 from tiering.embedded import Stack
 from tiering.model.regions import Step
@@ -65,6 +67,18 @@ def test_flows_do_nothing_with_a_single_region(own: Settings) -> None:
     for run in (replication, partial(failover, WEST), failback, region_drill):
         state = run(return_state=True)
         assert (state.is_completed(), state.name, state.message) == (True, "Skipped", ALONE)
+
+
+def test_the_drill_of_two_regions_has_a_task_for_each_stage(prefect: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    with open_regions() as world, guarded(world), monkeypatch.context() as changed:
+        changed.chdir(world.env.parent)
+        state = region_drill(return_state=True)
+    assert state.is_completed(), state.message
+    assert state.result().passed
+    graph = upstream_tasks(state, 12)
+    buckets = [f"compare bucket {name}" for name in ("backups", "files", "lake")]
+    assert graph["check privileges"] == ["check guard", "check replicas", *buckets]
+    assert graph["fail over to clones"] == ["check privileges"]
 
 
 def test_failover_waits_for_the_confirmation_phrase(lost: Settings) -> None:
