@@ -219,8 +219,14 @@ class Simulator:
         return True
 
     def mirror(self):
-        self._command("mirror", "--once")
-        self.model.mirror()
+        """It refuses to copy a damaged object, which stays in the trash for a while after its loss was accepted."""
+        may_meet_damage = self.model.is_healthy and self.world.has_damaged_object()
+        answer = self._command("mirror", "--once", codes=(0, 1) if may_meet_damage else (0,))
+        problems = [mirror["problem"] for mirror in answer.get("mirrors", ()) if mirror["failed"]]
+        if may_meet_damage and problems:
+            require(all(": sha256 is " in problem for problem in problems), "mirror fails", problems)
+        else:
+            self.model.mirror()
 
     def failover(self):
         answer = self.world.fail_over()
@@ -371,6 +377,9 @@ class Simulator:
         """
         words, change, self._kill_at = (*words, "--json"), self._kill_at, None
         ran = run_killed(self.world, words, change) if change else self.world.tiering(*words)
+        if change and ran and " refused: the lake " in ran.err:
+            # Behind a relay, a lake that went back to before a take-over cannot be told from the old owner's.
+            ran = self.world.tiering(*words)
         if ran is None:
             self._was_killed = True
             self.counts[f"killed: {words[0]}"] += 1

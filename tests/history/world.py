@@ -244,6 +244,9 @@ class World(ABC):
         self.damaged.add(lake.client.put_object(Bucket=lake.name, **stored | {"Body": bytes(body)})["ETag"])
         return True
 
+    def has_damaged_object(self):
+        return any(version["ETag"] in self.damaged for version in self.lake().versions("lake/"))
+
     def mongo(self, tier):
         """Return the hot or the warm MongoDB database."""
         url = self.site.setting(f"{tier}_mongo_url")
