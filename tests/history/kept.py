@@ -120,4 +120,21 @@ KEPT = {
             Reconcile(accept_loss=False),
         ),
     ),
+    # The documents were reported as lost, although the restored trash had them.
+    "the hot store goes back to before an untier whose object is gone": History(
+        "two-databases",
+        (
+            Write(dataset="comments", day=-6, persons=(0, 3)),
+            Move(dataset="comments", transition="hot-to-warm"),
+            Move(dataset="comments", transition="warm-to-cold"),
+            Backup(point=1),
+            Mirror(),
+            Wait(days=2),
+            Sweep(),
+            Untier(dataset="comments", day=None),
+            Erase(person=3),
+            Restore(point=1, stores=("hot_mongo",)),
+            Reconcile(accept_loss=True),
+        ),
+    ),
 }

@@ -81,6 +81,13 @@ def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
     run.correct_trash("documents", (there | _keep_deleted(run)).__contains__, kept)
 
 
+def take_back_trashed(run: ReconcileRun, objects: DatasetObjects, unit: Unit) -> int:
+    """Copy to the warm collection what any trash has of a unit that has lost its copy. Return how many documents."""
+    repair = _UnitRepair(run, objects, unit.begin, _list_trash(run).get(unit.begin, []), in_warm=0)
+    repair.take_back(None, has_lost_copy=True)
+    return repair.in_warm
+
+
 def _keep_deleted(run: ReconcileRun) -> set[str]:
     """Return the known trash of deletes that exists, and hand the unknown to the sweep. None of it is taken back."""
     name = run.dataset.name
@@ -163,7 +170,7 @@ class _UnitRepair:
             replaced = self.objects.current(self.unit.begin) if has_objects else None
             taken = self.objects.take_successor(self.unit.begin) if has_objects else None
             is_settled = bool(taken or (before and self.objects.take_from_compacted(before)))
-            self._take_back(replaced if taken else None)
+            self.take_back(replaced if taken else None)
             if not is_settled:
                 self._record()
             self._prefer_later_versions()
@@ -183,10 +190,10 @@ class _UnitRepair:
             with self.run.transaction() as connection:
                 self.run.set_aside(connection, self.unit, "documents", self.warm_range)
 
-    def _take_back(self, replaced: LakeObject | None) -> None:
+    def take_back(self, replaced: LakeObject | None, *, has_lost_copy: bool = False) -> None:
         """Copy the documents that only unknown objects or trash have, or any trash if the unit's copy is short."""
         record = self.record
-        is_missing = record is not None and self.objects.is_missing(record)
+        is_missing = has_lost_copy or (record is not None and self.objects.is_missing(record))
         is_short = is_missing or (record is not None and record.tier is Tier.WARM and self.run.is_behind(WARM_MONGO))
         trashed = [one for one in self.trashed if one.is_unknown or (is_short and self.run.found)]
         unknown = [

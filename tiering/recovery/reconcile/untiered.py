@@ -10,6 +10,7 @@ from tiering.lifecycle.tables.undo import reinstate
 from tiering.lifecycle.work import MoveContext
 from tiering.model import Form, Tier
 from tiering.onboarding.stores.journal import forget_journal
+from tiering.recovery.reconcile import documents
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.ledger.move_details import SupersededCopy
@@ -28,11 +29,20 @@ def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
     for move in [move for move in run.untiered.values() if move.details.mark_number > reached]:
         del run.untiered[move.unit.begin]
         if not _take_back(run, objects, move) and not run.was_hot(store, move.unit):
-            text = "it was untiered after the hot store's point in time, and its other copy has been swept"
-            run.lose(move.unit, _superseded_by(move).row_count, text, is_final=True)
+            found = documents.take_back_trashed(run, objects, move.unit) if store == HOT_MONGO else 0
+            _report_loss(run, move, found)
         if not run.dry_run:
             with run.transaction() as connection:
                 mark_undone(connection, [move.move_id], move.unit.generation)
+
+
+def _report_loss(run: ReconcileRun, untier: MoveRecord, found: int) -> None:
+    """Report a unit whose untiered copy is gone. `found` of its rows came back from the trash of earlier moves."""
+    text = "it was untiered after the hot store's point in time, and its other copy has been swept"
+    missing = _superseded_by(untier).row_count - found
+    if found:
+        text += "; it continues with an older copy, so at least this many rows differ"
+    run.lose(untier.unit, max(missing, 1), text, is_final=True, is_substitution=missing < 1)
 
 
 def _superseded_by(untier: MoveRecord) -> SupersededCopy:
