@@ -188,7 +188,7 @@ class _Draw:
         before = [*moves, *self.back_up()]
         mistake = self.dice.choice((op.Delete(*unit, (0, 2, 4)), op.Untier(*unit)))
         restore = op.Restore(len(self.points), (op.HOT_PG, op.WARM_PG))
-        return [*before, mistake, op.Mirror(), *self.wait(2), op.Sweep(), restore, op.Reconcile()]
+        return [*before, mistake, op.Mirror(), *self.wait(2), op.Sweep(), op.PruneMirror(), restore, op.Reconcile()]
 
     def use_staging(self):
         """Most staging systems are new; an old one has fallen behind production."""

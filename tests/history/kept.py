@@ -137,4 +137,24 @@ KEPT = {
             Reconcile(accept_loss=True),
         ),
     ),
+    # The scan for the certificate failed on the damaged object, and so did every erasure until it was swept.
+    "an erasure while a damaged object is in the trash": History(
+        "two-databases",
+        (
+            Write(dataset="comments", day=-6, persons=(3,)),
+            Move(dataset="comments", transition="hot-to-warm"),
+            Move(dataset="comments", transition="warm-to-cold"),
+            Damage(dataset="comments", day=-6, percent=85),
+            Reconcile(accept_loss=True),
+            Erase(person=1),
+            Write(dataset="visits", day=-6, persons=(0, 2)),
+            Move(dataset="visits", transition="hot-to-warm"),
+            Move(dataset="visits", transition="warm-to-cold"),
+            Mirror(),
+            Damage(dataset="visits", day=-6, percent=1),
+            Scrub(),
+            Reconcile(accept_loss=False),
+            Erase(person=1),
+        ),
+    ),
 }

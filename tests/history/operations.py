@@ -140,6 +140,11 @@ class Mirror(Operation):
 
 
 @dataclass(frozen=True)
+class PruneMirror(Operation):
+    """Delete from the mirror what the sweep has deleted, as the mirror does after an undo window of real time."""
+
+
+@dataclass(frozen=True)
 class Failover(Operation):
     """Lose the primary region. The other one takes over with current databases and the mirror's lake."""
 

@@ -228,6 +228,13 @@ class Simulator:
         else:
             self.model.mirror()
 
+    def prunemirror(self):
+        if not (self.model.is_healthy and self.model.is_mirror_enough):
+            return False
+        at_home = {version["Key"] for version in self.world.lake().versions("lake/")}
+        self.world.lake(self.world.other).keep_only(lambda v: v["Key"] in at_home or not v["Key"].endswith(".parquet"))
+        return True
+
     def failover(self):
         answer = self.world.fail_over()
         self.model.fail_over(find_copies(self.world))
@@ -395,7 +402,7 @@ class Simulator:
 
 def _changed_by(operation):
     """List the datasets that an operation can change. Queries are a third of a history's cost."""
-    if isinstance(operation, op.Wait | op.Backup | op.Mirror | op.Fsck | op.Stage | op.Staged):
+    if isinstance(operation, op.Wait | op.Backup | op.Mirror | op.PruneMirror | op.Fsck | op.Stage | op.Staged):
         return ()
     return (operation.dataset,) if hasattr(operation, "dataset") else DATASETS
 

@@ -85,23 +85,25 @@ def open_object(stores: Stores, objects: S3Objects, key: str) -> Iterator[IO[byt
 def find(stores: Stores, dataset: Dataset, person: DataSubject, skipped: Collection[str] = ()) -> list[PersonRows]:
     """Find the objects of a dataset that contain the person's rows, including superseded and unknown ones.
 
-    A superseded object that is too damaged to be searched counts as having one such row, and so is deleted.
+    A damaged superseded object cannot be shown to lack them. It counts as having one such row, and so is deleted.
 
     Raises:
         CorruptCopy: another object is damaged.
     """
     keys = [key for key in object_keys(stores, dataset) if key not in skipped]
     absent = {stores.key(record.location) for record in _absent(stores, dataset)} if keys else set()
+    trashed = {item.location for item in stores.ledger.trash(dataset.name)} if keys else set()
 
     def count(key: str) -> int:
+        location = stores.location(key)
         try:
             with open_object(stores, stores.objects, key) as file:
-                return 0 if key in absent else person_parquet.count_person(file, dataset, person)
+                found = 0 if key in absent else person_parquet.count_person(file, dataset, person)
+            return found or int(location in trashed and _is_damaged(stores.objects, key))
         except errors.NotFound:  # swept meanwhile
             return 0
         except errors.CorruptCopy as exc:
-            location = stores.location(key)
-            if any(item.location == location for item in stores.ledger.trash(dataset.name)):
+            if location in trashed:
                 return 1
             hint = f"Run `tiering scrub --object {location}`, then erase again."
             raise errors.CorruptCopy("search", location, exc.cause, hint) from exc
@@ -113,6 +115,11 @@ def find(stores: Stores, dataset: Dataset, person: DataSubject, skipped: Collect
         for key, count in counts.items()
         if count
     ]
+
+
+def _is_damaged(objects: S3Objects, key: str) -> bool:
+    recorded = objects.stat(key).sha256
+    return bool(recorded) and objects.digest(key) != recorded
 
 
 def times_after(

@@ -6,6 +6,7 @@ occur by chance in raw bytes, so they are searched for only in decoded data.
 
 from __future__ import annotations
 
+import logging
 import mmap
 import tempfile
 import zlib
@@ -31,6 +32,8 @@ from tiering.stores.limits import STORED_BYTES_MAX, gunzip
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.ports import ObjectVersion
+
+log = logging.getLogger(__name__)
 
 PARALLEL_READS = 4
 _AVRO = b"Obj\x01"
@@ -126,11 +129,22 @@ def _object(
             bucket.fetch(version.key, file, version.version_id)
         except errors.NotFound:
             return []  # swept concurrently
+        except errors.CorruptCopy as exc:  # the file has all of its bytes, and it is those that must be clean
+            if _is_repaired(bucket, version):
+                return []
+            log.warning("scanning a damaged object: %s", exc)
         file.flush()
         if file.tell() == 0:
             return []
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
             return [SubjectMention(place, text) for text in _in_bytes(stores, version.key, file, data, person)]
+
+
+def _is_repaired(bucket: S3Objects, damaged: ObjectVersion) -> bool:
+    """Return whether a lake file has been written again. Its name is its hash, so the current version has its rows."""
+    if damaged.is_latest or not damaged.key.endswith(".parquet"):
+        return False
+    return any(version.is_latest and not version.is_delete_marker for version in bucket.versions_of(damaged.key))
 
 
 def _in_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, person: DataSubject) -> Iterator[str]:
@@ -143,7 +157,7 @@ def _in_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, person
         try:
             for column, count in person_parquet.mentions(file, subject, person.name, person.is_in):
                 yield f"{plural(count, 'value')} of column {column}"
-        except pa.ArrowException:
+        except (pa.ArrowException, errors.CorruptCopy, OSError):
             yield "damaged Parquet, which cannot be scanned"
     elif data[:4] == _AVRO or data[:2] == _GZIP:
         is_avro = data[:4] == _AVRO
