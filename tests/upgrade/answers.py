@@ -31,7 +31,8 @@ def keys_of(document: Any, place: str = "") -> Iterator[str]:
         for key, value in document.items():
             path = f"{place}.{key}" if place else str(key)
             yield path
-            yield from () if path in KEYED_BY_DATA else keys_of(value, path)
+            is_keyed_by_data = path in KEYED_BY_DATA or place == "metrics"  # by mount, slot or dataset
+            yield from () if is_keyed_by_data else keys_of(value, path)
     elif isinstance(document, list):
         for item in document:
             yield f"{place}[]"
