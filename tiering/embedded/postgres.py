@@ -121,7 +121,7 @@ class EmbeddedPostgres:
     def commands(self) -> Sequence[ServerCommand]:
         """Return the command that starts the postmaster."""
         folder = f"{STACK_FOLDER}={self._state.directory.stat().st_ino}"
-        return [self._command(self.name, [self.bin / "postgres", "-D", self._data, "-c", folder])]
+        return [self._command(self.name, [self.bin / "postgres", "-c", folder, "-D", self._data])]  # see `find_server`
 
     def is_ready(self) -> bool:
         """Return whether the server accepts connections and has finished recovery."""
