@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from tiering import errors
@@ -49,7 +50,8 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
     if dataset.form is Form.TABLE:
         present, names = _identify_table(stores, dataset, present)
     elif dataset.form is Form.DOCUMENTS and (pinned is None or pinned.source != present.source):
-        present = replace(present, source_identity=stores.hot_documents.identity(dataset.hot_collection))
+        with suppress(errors.SettingsError):  # no MongoDB is configured, which only work on the documents needs
+            present = replace(present, source_identity=stores.hot_documents.identity(dataset.hot_collection))
     for name, identity in unpinned.items():
         definitions[name] = Definition("postgresql", source_identity=without_timeline(identity))
     for other in plan.find_namesakes(dataset.name, present, definitions, stores.policies):
