@@ -1,4 +1,4 @@
-"""`tiering systemd-unit`."""
+"""`tiering systemd`."""
 
 import json
 import shutil
@@ -13,7 +13,7 @@ from tiering.launch import command_of
 
 
 def print_unit(project, **variables):
-    done = run_program(command_of("tiering.cli", "systemd-unit", "--json"), project, {"PATH": "/usr/bin", **variables})
+    done = run_program(command_of("tiering.cli", "systemd", "--json"), project, {"PATH": "/usr/bin", **variables})
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)["unit"], done.stderr
 

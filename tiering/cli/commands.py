@@ -29,7 +29,7 @@ SECTIONS = {
         "up": "platform:up",
         "down": "platform:down",
         "status": "platform:status",
-        "systemd-unit": "platform:systemd_unit",
+        "systemd": "platform:systemd_unit",
         "deploy": "platform:deploy",
         "demo": "platform:demo",
         "docs": "manual:docs",

@@ -99,7 +99,7 @@ def up(
     whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`. If
     PREFECT_API_URL names a Prefect server of your own, the flows are deployed there and no other one is started.
 
-    With --foreground, SIGTERM, Ctrl-C and `tiering down` stop everything. `tiering systemd-unit` starts it at boot.
+    With --foreground, SIGTERM, Ctrl-C and `tiering down` stop everything. `tiering systemd` starts it at boot.
 
     Examples:
         tiering up
@@ -128,7 +128,7 @@ def systemd_unit(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False
     /etc/systemd/system/tiering.service. See docs/guides/unattended.md.
 
     Examples:
-        tiering systemd-unit
+        tiering systemd
     """
     import pwd
 
