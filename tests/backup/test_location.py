@@ -158,7 +158,7 @@ def test_unmounted_directory_stops_backups_and_recovery_and_is_reported(site, fr
     def is_answering():
         with open_targets(fresh_settings.model_copy(update={"backup_dir": disk}), 0.0) as targets:
             [target] = [target for target in targets if target.name == "backups"]
-            target.start_if_due()
+            target.start_if_due(0.0)
             target.wait(60)
             return not target.problem
 

@@ -67,7 +67,7 @@ TO_WARM, TO_COLD, DRILL = "hot-to-warm/telemetry", "warm-to-cold/telemetry", "dr
 BACKUP = "backup/postgresql-full"
 SENSORS, DAYS = 50, 3
 CHOOSE_PORTS = f"""import pathlib, sys, tiering.embedded.state as state
-for name in {(bringup.SERVER, bringup.MONITOR)}: state.State(pathlib.Path(sys.argv[1])).port(name)"""
+for name in {(bringup.SERVER, bringup.MONITOR)}: state.StackState(pathlib.Path(sys.argv[1])).port(name)"""
 """Any ports but those of `make up`. A process claims the ports that it chooses until it exits."""
 
 

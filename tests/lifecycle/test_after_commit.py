@@ -203,7 +203,7 @@ def test_two_movers_retire_the_same_source_concurrently(two: World, at: int) -> 
     move_id = verified(two, 30)
     with two.stores.ledger.lease(move_id, "first") as leased:
         work = MoveContext(two.stores, two.dataset, leased, two.now, "first")
-        committed = handover.commit(work)
+        committed = handover.TableHotToWarm().commit(work)
     met: list[errors.TieringError | None] = []
 
     def second() -> None:

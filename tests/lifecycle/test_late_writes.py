@@ -65,7 +65,7 @@ class Events:
     def seal(self):
         [move_id] = self.world.begin(Transition.HOT_TO_WARM)
         with self.world.stores.ledger.lease(move_id, "test") as record:
-            hot_to_warm.seal(MoveContext(self.world.stores, self.world.dataset, record, NOW, "test"))
+            hot_to_warm.TableHotToWarm().seal(MoveContext(self.world.stores, self.world.dataset, record, NOW, "test"))
 
     def row(self, number, day):
         return self.sql("SELECT * FROM live.events WHERE (id, ts) = (%s, %s)", (number, day))[0][2:]

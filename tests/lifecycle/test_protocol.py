@@ -16,8 +16,8 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
-from tiering.lifecycle.tables import compress as pack
 from tiering.lifecycle.tables import hot_to_warm as handover
+from tiering.lifecycle.tables.compress import TableCompression
 from tiering.lifecycle.work import MoveContext
 from tiering.model import Plan, State, Transition
 from tiering.settings import Settings
@@ -149,7 +149,7 @@ def hand_over(world: World, move_id: int) -> None:
         work = MoveContext(world.stores, world.dataset, record, world.now, "second")
         with world.stores.hot.transaction("try", "lock", lock_timeout_ms=50) as connection:
             execute(connection, f"LOCK TABLE {record.source} IN ACCESS EXCLUSIVE MODE")
-        handover.commit(work)
+        handover.TableHotToWarm().commit(work)
 
 
 class Crash(BaseException):
@@ -199,7 +199,7 @@ def test_run_that_lost_its_lease_does_not_copy_again(fresh_two_database_settings
         for step in (MoveStep.COPY, MoveStep.VERIFY):
             done = lifecycle.run_moves(world.stores, [move_id], world.now, "second", [step])[0].record
         with pytest.raises(errors.LeaseHeld, match="lost"):
-            handover.copy(stale)
+            handover.TableHotToWarm().copy(stale)
         with world.stores.warm.transaction("look", "stage") as connection:
             assert fetch(connection, f"SELECT count(*) FROM {done.target}") == [(60,)]
         (committed,) = lifecycle.run_moves(world.stores, [move_id], world.now, "second", [MoveStep.COMMIT])
@@ -222,7 +222,7 @@ def test_run_that_lost_its_lease_does_not_compress_again(world: World) -> None:
     done = lifecycle.run_moves(world.stores, [move_id], world.now, "second", [MoveStep.COPY])[0].record
     before = oid_of(world, done)
     with pytest.raises(errors.LeaseHeld, match="lost"):
-        pack.copy(stale)
+        TableCompression().copy(stale)
     assert oid_of(world, done) == before, "the second run's copy must still be the same table"
     assert lifecycle.run_move(world.stores, move_id, world.now, "second").state is State.COMMITTED
     assert world.rows() == rows

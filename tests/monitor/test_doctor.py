@@ -26,7 +26,7 @@ def remarks(settings: Settings) -> dict[tuple[str, str], DoctorRemark]:
 
 def test_embedded_servers_are_healthy_and_left_unchanged(fresh_settings: Settings, redis_url: SecretStr) -> None:
     settings = fresh_settings.model_copy(update={"redis_url": redis_url})
-    with open_world(settings) as world:
+    with open_world(settings, "index_bars"), open_world(settings) as world:  # the probes of tier 1 read both
 
         def everything() -> list[tuple[object, ...]]:
             with world.stores.hot.transaction("list", "relations") as connection:

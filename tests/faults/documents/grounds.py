@@ -219,7 +219,9 @@ class DocumentsGround:
                 lifecycle.run_moves(self.stores, [move_id], NOW, job.owner, [step])
             with self.stores.ledger.lease(move_id, job.owner) as record:
                 if record.state is State.VERIFIED:
-                    document_merge.commit(MoveContext(self.stores, self.dataset, record, NOW, job.owner))
+                    document_merge.DocumentMerge().commit(
+                        MoveContext(self.stores, self.dataset, record, NOW, job.owner)
+                    )
         self._let_go()
 
     def _end_transactions(self) -> None:
