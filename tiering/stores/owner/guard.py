@@ -79,7 +79,7 @@ class Ownership:
         refusal = plan.find_refusal(facts, claim, named)
         needs_take_over = refusal or (is_recovered and plan.find_refusal(facts, claim, stores))
         source = plan.find_recovered_claim(facts, stores) if needs_take_over else None
-        if source and not _is_alive(source, facts):
+        if source and not (self._shares_a_store(source) and _is_alive(source, facts)):
             strangers = [store for store in named if plan.is_of_stranger(store, source.installation_id)]
             refusal = plan.find_refusal(facts, replace(source, database=facts.database), strangers)
             return OwnerSurvey(facts, stores, claim, refusal, source)
@@ -146,6 +146,10 @@ class Ownership:
         """Use up a recovery that runs beside its original. It would otherwise take over when that restarts."""
         original = replace(claim.database, recovery_id=facts.database.recovery_id)
         ledger.record_claim(self.warm, replace(claim, database=original), facts.claim)
+
+    def _shares_a_store(self, claim: OwnerClaim) -> bool:
+        """Return whether a claim's database uses one of the configured stores, and not only their originals."""
+        return any(plan.label_of(name, holder.location) in claim.locations for name, holder in self.holders.items())
 
     def _read(self, names: Collection[str], needs: Collection[str]) -> Iterator[StoreFacts]:
         for name, holder in self.holders.items():
