@@ -73,7 +73,7 @@ def test_drill_publishes_a_report_and_evidence_despite_a_failed_notification(
     assert "GREEN: met" in page
     assert "corruption was assumed from heartbeat" in page
     assert "json: NOT REACHED" in page
-    assert failed_tasks(state, 13) == ["notify"]
+    assert wait_until(lambda: failed_tasks(state, 13), "the server has recorded the failed task") == ["notify"]
     assert state.result().passed
     assert [document["passed"] for _, document in api.history()] == [True]
 

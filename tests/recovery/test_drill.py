@@ -31,6 +31,7 @@ from tiering.recovery.drill import run_drill
 from tiering.recovery.plan.report import codes_of, document_of, markdown_of
 from tiering.recovery.probes import RestoredPlatform, ask, run_probe
 from tiering.recovery.stores.queries import BadProbe
+from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 from tiering.stores.redis.errors import connect_redis
 
@@ -94,8 +95,7 @@ def test_corruption_is_located_and_the_last_good_point_is_restored(world: DrillW
     opened: list[int] = []
 
     def is_good(restored: RestoredStore) -> bool:
-        url = restored.url.get_secret_value() + "trading"
-        database = Postgres(type(restored.url)(url), "restored")
+        database = Postgres(with_database(restored.url, "trading"), "restored")
         try:
             with database.transaction("check", "positions", read_only=True) as connection:
                 bad = fetch(connection, "SELECT count(*) FROM hot.positions WHERE quantity < 0")[0][0]

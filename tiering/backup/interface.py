@@ -63,7 +63,7 @@ class RestoredStore:
 
     Attributes:
         at: the recovery target, or the time of the snapshot.
-        url: the scratch server; for PostgreSQL and MongoDB it names no database.
+        url: the scratch server. For PostgreSQL and MongoDB, choose the database with `with_database`.
         directory: the restored files; None for servers.
         facts: further values that checks and probes need.
     """
