@@ -178,6 +178,8 @@ class Ownership:
         return claim.is_ended or all(self._write(store, claim, needs) for store in outdated)
 
     def _write(self, store: StoreFacts, claim: OwnerClaim, needs: Collection[str]) -> bool:
+        if not store.exists:  # some object stores would create the bucket, without versioning or Object Lock
+            return True
         try:
             return self.holders[store.name].write(claim, store)
         except errors.TieringError as exc:
