@@ -30,8 +30,11 @@ WAIT_SECONDS = 5
 
 _KEY = re.compile(re.escape(PREFIX) + r"(\d{10})\.json")
 _BYTES_MAX = 1 << 20
-_HISTORY = {LAKE: ("_marks/", "compliance/"), VAULT: ("compliance/",)}
-"""Where an installation from before claims has left records that another one would take for its own."""
+_HISTORY = {LAKE: ("_marks/0", "compliance/"), VAULT: ("compliance/",)}
+"""Where an installation from before claims has left records that another one would take for its own.
+
+Only numbered marks count. `recover` also leaves a declaration there for a database that has never been installed.
+"""
 
 
 class ClaimHolder(Protocol):
