@@ -144,7 +144,8 @@ def test_a_recovered_server_keeps_no_recovery_settings_and_gets_a_standby(site):
         assert site.recover(at).code == 0
 
     left = site.sql("SELECT name, setting FROM pg_file_settings WHERE sourcefile !~ '(stack|postgresql)[.]conf$'")
-    assert left == [("archive_command", command), ("archive_mode", "on")]
+    recovery_id = site.sql("SHOW tiering.recovery_id")[0][0]  # of the last recovery, by which the database takes over
+    assert sorted(left) == [("archive_command", command), ("archive_mode", "on"), ("tiering.recovery_id", recovery_id)]
     site.sql("SELECT pg_switch_wal()")
     site.sql("CHECKPOINT")
     wait_until(lambda: not [*site.data.glob("pg_wal/archive_status/*.ready")], "the new WAL is archived")
