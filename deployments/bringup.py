@@ -28,8 +28,8 @@ from deployments.external import (
 from deployments.external import SERVER as SERVER
 from deployments.external import WORKER as WORKER
 from deployments.ownership import DEFAULT_POOL, choose_pool, is_our_pool
-from deployments.pause import resume
 from deployments.runtime import backup_queue
+from deployments.runtime.pause import resume
 from deployments.runtime.prefect_settings import CLIENT_TUNING, QUIET, SERVER_TUNING, minimal_ca_bundle
 from tiering import launch
 from tiering.backup.migration import back_up_migrated

@@ -182,7 +182,7 @@ def run_flow(run: str) -> None:
     """Run Prefect's engine in this process, unless a later run of the same schedule is due as well."""
     from uuid import UUID
 
-    from deployments.lateness import skip_if_superseded
+    from deployments.runtime.lateness import skip_if_superseded
 
     if not skip_if_superseded(UUID(run)):
         sys.argv = ["prefect.engine"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 
 from deployments.ownership import choose_pool
-from deployments.restart import log_to_stderr
+from deployments.runtime.restart import log_to_stderr
 from tiering.errors import NotFound, TieringError
 from tiering.settings import read_variables, require_prefect_server
 

@@ -21,10 +21,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from deployments import forks
 from deployments.engine import has_fork_server, watch_parent
-from deployments.restart import keep_running, log_to_stderr
-from deployments.services import NAMES, run_services
+from deployments.runtime import forks
+from deployments.runtime.restart import keep_running, log_to_stderr
+from deployments.runtime.services import NAMES, run_services
 from tiering.launch import command_of
 
 STOP_SECONDS_MAX = 15.0

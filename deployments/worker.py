@@ -20,8 +20,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from deployments.engine import SOCKET, exit_like, has_fork_server
-from deployments.restart import DELAY_SECONDS, keep_running, log_to_stderr
 from deployments.runtime import backup_queue
+from deployments.runtime.restart import DELAY_SECONDS, keep_running, log_to_stderr
 from tiering.launch import command_of
 
 HANDLED = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD}

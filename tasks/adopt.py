@@ -43,7 +43,7 @@ def survey() -> list[ConversionCounts]:
 def copy() -> Result:
     """Copy missing and changed documents. A retry resumes."""
     from tiering.ingest.platform import api
-    from tiering.lifecycle.past_retention import log_past_retention
+    from tiering.lifecycle.retention.past_retention import log_past_retention
 
     with opened() as stores, _platform() as platform:
         api.make_ready(stores)

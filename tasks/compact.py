@@ -13,13 +13,15 @@ from tasks.stores import opened
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.compact import CompactionResult
+    from tiering.lifecycle.maintenance.compact import CompactionResult
 
 
 @task(name="compact files", task_run_name="compact {dataset}", **EFFECT)
 def compact_dataset(dataset: str, owner: str, dry_run: bool) -> list[CompactionResult]:
     """Compact a dataset's small lake files, or list what would be compacted."""
-    from tiering.lifecycle import compact, install, survey
+    from tiering.lifecycle import install
+    from tiering.lifecycle.maintenance import compact
+    from tiering.lifecycle.planning import survey
 
     with opened() as stores:
         if not dry_run:

@@ -73,7 +73,8 @@ def blocked_by(error: Exception, dataset: str, others: Sequence[str]) -> list[st
 def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
     """Create the dataset's supporting tables and finish what a crashed run left incomplete."""
     from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle import install, unusual_expiry
+    from tiering.lifecycle import install
+    from tiering.lifecycle.retention import unusual_expiry
 
     with opened() as stores:
         install.install_schemas(stores)
@@ -88,7 +89,7 @@ def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
 def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition], warns: bool = False) -> Plan:
     """Plan the moves that are due. Read-only. With `warns`, log a warning if the stores have diverged."""
     from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle import marks
+    from tiering.lifecycle.integrity import marks
 
     with opened() as stores:
         if warns:
@@ -100,7 +101,7 @@ def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition], w
 def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[MoveGroup]:
     """Record the plan's moves in the ledger, and return them in groups for that many parallel `lanes`."""
     from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle import unusual_expiry
+    from tiering.lifecycle.retention import unusual_expiry
 
     with opened() as stores:
         begun = lifecycle.begin_moves(stores, plan)

@@ -12,14 +12,15 @@ from tasks.options import EFFECT
 from tasks.stores import opened
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.placement import AppliedPlacement
     from tiering.lifecycle.plan.placement import PlacementDecision
+    from tiering.lifecycle.planning.placement import AppliedPlacement
 
 
 @task(name="place dataset", task_run_name="place {dataset}", **EFFECT)
 def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> AppliedPlacement:
     """Score heat, age and importance, and record the resulting pins unless this is a dry run."""
-    from tiering.lifecycle import install, placement, survey
+    from tiering.lifecycle import install
+    from tiering.lifecycle.planning import placement, survey
 
     with opened() as stores:
         found = survey.dataset_named(stores, dataset)

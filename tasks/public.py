@@ -85,7 +85,7 @@ def load_file(
     from tiering.ingest.files.plan.columns import ColumnOptions
     from tiering.ingest.files.plan.values import Notation
     from tiering.ingest.files.plan.zones import require_zone as zone_named
-    from tiering.lifecycle.past_retention import log_past_retention
+    from tiering.lifecycle.retention.past_retention import log_past_retention
 
     if on_conflict not in files.CONFLICTS:
         hint = f"Use one of {', '.join(files.CONFLICTS)}."

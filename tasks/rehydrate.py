@@ -14,14 +14,15 @@ from tasks.stores import opened
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
+    from tiering.lifecycle.maintenance.rehydrate import RehydrationResult
     from tiering.lifecycle.plan.rehydrate import RequestedUnit
-    from tiering.lifecycle.rehydrate import RehydrationResult
 
 
 @task(name="find cold units", task_run_name="find cold units of {dataset}", **PLAN)
 def find_units(dataset: str, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
     """Plan what to do for each unit in the range. Writes nothing."""
-    from tiering.lifecycle import rehydrate, survey
+    from tiering.lifecycle.maintenance import rehydrate
+    from tiering.lifecycle.planning import survey
 
     with opened() as stores:
         return rehydrate.preview(stores, survey.dataset_named(stores, dataset), begin, end)
@@ -30,7 +31,8 @@ def find_units(dataset: str, begin: datetime, end: datetime) -> tuple[RequestedU
 @task(name="prepare rehydration", task_run_name="prepare {dataset}", **EFFECT)
 def prepare(dataset: str) -> None:
     """Update the warm table's columns before read copies are attached to it."""
-    from tiering.lifecycle import install, survey
+    from tiering.lifecycle import install
+    from tiering.lifecycle.planning import survey
 
     with opened() as stores:
         install.install_dataset(stores, survey.dataset_named(stores, dataset))
@@ -39,7 +41,8 @@ def prepare(dataset: str) -> None:
 @task(name="rehydrate unit", task_run_name="rehydrate {subject}", **EFFECT)
 def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, keep_for: str, owner: str) -> RehydrationResult:
     """Create or extend one unit's read copy, or request the restore of its archived object."""
-    from tiering.lifecycle import rehydrate, survey
+    from tiering.lifecycle.maintenance import rehydrate
+    from tiering.lifecycle.planning import survey
     from tiering.policy.spans import add, parse_span
 
     with opened() as stores:

@@ -68,13 +68,13 @@ def show_receipts(
     flow_name: str, dataset: str, receipts: Sequence[Receipt], problems: Mapping[str, str], seconds: Mapping[str, float]
 ) -> None:
     """Publish each unit's result, problems first, and the time spent in each step."""
-    from tiering.lifecycle import results
+    from tiering.lifecycle.integrity import validation_results
 
-    index = results.link(load_settings())
+    index = validation_results.link(load_settings())
     has_links = index and any(receipt.has_validation for receipt in receipts)
 
     def result_of(receipt: Receipt) -> Link | str:
-        page = results.page_of(receipt.unit.name, receipt.transition)
+        page = validation_results.page_of(receipt.unit.name, receipt.transition)
         return Link("Data Docs", f"{index}{page}") if receipt.has_validation else ""
 
     rows: list[dict[str, Any]] = [
@@ -101,17 +101,17 @@ def show_receipts(
 
 def show_quarantine(report: CheckpointReport) -> None:
     """Publish why a unit failed its checkpoint, with a link to its result. A report on personal data has no samples."""
-    from tiering.lifecycle import results
+    from tiering.lifecycle.integrity import validation_results
 
     unit = "/".join(report.subject.split("/")[:2])  # as commands read it, without the generation
-    url = results.link(load_settings(), results.page_of(unit))
+    url = validation_results.link(load_settings(), validation_results.page_of(unit))
     stored = f"`tiering results show {unit}` prints the validation result with its sample rows."
     lines = [
         f"# {markdown(report.subject)} is in quarantine",
         "",
         f"Checkpoint at {report.stage}, nothing was moved.",
         "",
-        f"{Link('Open the result in Data Docs', url)}. {stored}" if url else f"{stored} {results.NO_LINK}",
+        f"{Link('Open the result in Data Docs', url)}. {stored}" if url else f"{stored} {validation_results.NO_LINK}",
         "",
     ]
     for failure in report.failures:

@@ -15,7 +15,7 @@ from tasks.stores import opened
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.deep_archive import RestoreChange
+    from tiering.lifecycle.lake.deep_archive import RestoreChange
     from tiering.stores.ledger.objects import ObjectRecord
 
 AVAILABLE_EVENT, GONE_EVENT = "tiering.object.available", "tiering.object.archived-again"
@@ -33,7 +33,8 @@ def request_restores(
     speed: str,
 ) -> list[ObjectRecord]:
     """Request the restore of the Deep Archive objects of a dataset, a range or a prefix."""
-    from tiering.lifecycle import deep_archive, survey
+    from tiering.lifecycle.lake import deep_archive
+    from tiering.lifecycle.planning import survey
 
     with opened() as stores:
         chosen = survey.dataset_named(stores, dataset) if dataset else None
@@ -44,7 +45,8 @@ def request_restores(
 @task(name="poll restores", **EFFECT)
 def poll_restores(now: datetime, owner: str) -> list[RestoreChange]:
     """Poll each restore in progress once."""
-    from tiering.lifecycle import deep_archive, install
+    from tiering.lifecycle import install
+    from tiering.lifecycle.lake import deep_archive
 
     with opened() as stores:
         install.install_schemas(stores)

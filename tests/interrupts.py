@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
-from deployments.interrupts import ignore_interrupts, install_handlers, stop_children
+from deployments.runtime.interrupts import ignore_interrupts, install_handlers, stop_children
 
 
 def run_interruptible(name: str, run: Callable[[], int]) -> int:

@@ -12,7 +12,7 @@ from numba.core.registry import CPUDispatcher
 
 import tiering
 from tiering import kernels
-from tiering.cli.platform import LAST_KERNEL
+from tiering.cli.startup import LAST_KERNEL
 
 
 def test_every_kernel_is_compiled_at_installation() -> None:

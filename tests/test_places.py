@@ -60,7 +60,7 @@ def test_user_packages_named_flows_or_tasks_coexist_with_ours(tmp_path: Path) ->
     (tmp_path / "secrets.py").write_text("raise RuntimeError('not the one of Python')")
     (tmp_path / "look.py").write_text(
         "import importlib, secrets\n"
-        "names = 'flows.lifecycle', 'tasks.options', 'deployments.pause', 'flows.own'\n"
+        "names = 'flows.lifecycle', 'tasks.options', 'deployments.runtime.pause', 'flows.own'\n"
         "print(*(importlib.util.find_spec(name).origin for name in names), sep='\\n')\n"
     )
     variables = os.environ | {"PYTHONPATH": str(theirs)}

@@ -14,7 +14,7 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from deployments import interrupts
+from deployments.runtime import interrupts
 
 
 def main() -> int:

@@ -12,7 +12,7 @@ from deployments.demo.report import Broken
 from tiering.erasure import api as erase
 from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.documents import places
+from tiering.lifecycle.documents import locations
 from tiering.model import StorageClass, Tier, Unit
 from tiering.model.text import plural
 from tiering.query.api import query
@@ -32,7 +32,7 @@ def insert_late_news(stores: Stores, unit: Unit) -> None:
 
 
 def _insert(stores: Stores, unit: Unit, document: dict[str, Any], name: bytes) -> None:
-    place = places.hot(stores, lifecycle.dataset_named(stores, unit.dataset))
+    place = locations.hot(stores, lifecycle.dataset_named(stores, unit.dataset))
     identity = name.ljust(12, b".")
     made = {"_id": identity, place.time_field.name: unit.begin + timedelta(hours=9)} | document
     if place.documents.insert_missing(place.collection, encode_documents([made])) != 1:

@@ -20,7 +20,7 @@ from tiering.model import Form, Receipt, Tier, Unit
 from tiering.model.text import plural
 from tiering.query.api import query
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch, identifier
 
 HOUR = "%Y-%m-%dT%H"
@@ -62,7 +62,7 @@ def corrupt_bar(stores: Stores, unit: Unit) -> None:
     """Set one bar's low above its high."""
     with stores.hot.transaction("corrupt", str(unit)) as connection:
         statement = sql.SQL("UPDATE {t} SET low = high + 1 WHERE (symbol, ts) = (SELECT min(symbol), min(ts) FROM {t})")
-        if execute(connection, statement.format(t=identifier(tables.hot_partition(unit)))) != 1:
+        if execute(connection, statement.format(t=identifier(partitions.hot_partition(unit)))) != 1:
             raise Broken(f"{unit} has no row to corrupt")
 
 
@@ -91,7 +91,7 @@ def take_inventory(stores: Stores) -> RowInventory:
         names = ["_id", "_raw", "_exact"]
         if dataset.form is Form.TABLE:
             with stores.hot.transaction("describe", dataset.name) as connection:
-                names = [name for name, *_ in tables.described_columns(connection, tables.hot_parent(dataset))]
+                names = [name for name, *_ in partitions.described_columns(connection, partitions.hot_parent(dataset))]
         columns = ", ".join(f'"{name}"' for name in names)
         answer = query(
             stores,

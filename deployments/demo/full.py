@@ -13,7 +13,8 @@ from deployments.demo.report import DemoReport
 from deployments.demo.runs import Demo
 from deployments.demo.terminal import say, step
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import holds, unusual_expiry
+from tiering.lifecycle.compliance import holds
+from tiering.lifecycle.retention import unusual_expiry
 from tiering.model.text import plural
 
 LATE_ROWS = 25

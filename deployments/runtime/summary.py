@@ -10,7 +10,7 @@ from pathlib import Path
 
 from deployments.bringup import monitor_url, ui_url
 from deployments.external import WorkerTarget
-from deployments.first_commands import first_commands
+from deployments.runtime.first_commands import first_commands
 
 
 def activate_command() -> str:

@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from deployments import bringup
-from deployments.interrupts import SIGNALS
-from deployments.restart import keep_running, log_to_stderr
+from deployments.runtime.interrupts import SIGNALS
+from deployments.runtime.restart import keep_running, log_to_stderr
 from tiering.embedded import Stack
 from tiering.embedded.errors import StackError
-from tiering.embedded.expected import open_expected, read_status
+from tiering.embedded.expected_processes import open_expected, read_status
 from tiering.embedded.processes import ProcessIdentity, read_start
 from tiering.launch import command_of
 

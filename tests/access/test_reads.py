@@ -13,7 +13,7 @@ from tests.access.world import OneRedis, client, installed, one_redis, run
 from tiering.access import INFERENCE, NEWS, SESSION, TECH, Access, reading_as
 from tiering.access.plan.keys import READER
 from tiering.access.plan.sessions import keys_of
-from tiering.access.read.reads import PAIRS_MAX
+from tiering.access.read.read_log import PAIRS_MAX
 from tiering.settings import Settings
 from tiering.stores.redis import reads
 from tiering.stores.redis.heat import HeatCounters

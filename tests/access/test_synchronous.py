@@ -16,7 +16,7 @@ from pydantic import SecretStr
 from tests.access.world import EASY, bar, installed
 from tiering import errors
 from tiering.access import INFERENCE, SESSION, SyncAccess, open_sync_access, reading_as
-from tiering.access.read.reads import _reader
+from tiering.access.read.read_log import _reader
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.policy.parser import parse_policies

@@ -30,17 +30,17 @@ REST_LOOKS, IDLE_SECONDS_MAX = 6, 0.1
 
 
 def export(values: dict[str, str], table: str, out: str) -> Found:
-    """Our copy stage, as lifecycle/lake_file.py does it: heap partition to sorted Parquet in a local file."""
+    """Our copy stage, as lifecycle/lake/lake_file.py does it: heap partition to sorted Parquet in a local file."""
     from tests.bench.world import YEAR, opened
     from tiering.lifecycle.plan.columns import plan_columns
     from tiering.stores.parquet import file as parquet
     from tiering.stores.postgres import copy as pgcopy
-    from tiering.stores.postgres import partitions as tables
+    from tiering.stores.postgres import partitions
 
     _warm_up()
     with opened(settings_of(values), YEAR) as (stores, dataset), Path(out).open("w+b") as file:
         with stores.warm.transaction("describe", table) as connection:
-            columns = plan_columns(tables.described_columns(connection, table))
+            columns = plan_columns(partitions.described_columns(connection, table))
         began = time.perf_counter()
         batches = pgcopy.read_parallel(lambda: stores.warm.connect("bench"), tuple(table.split(".")), columns)
         written = parquet.write_parquet(batches, columns, dataset.sort, file, scratch=stores.scratch_dir)
@@ -167,7 +167,7 @@ def documents_copy(values: dict[str, str], days: int) -> Found:
     from datetime import timedelta
 
     from tests.bench.world import NOW, opened_documents
-    from tiering.lifecycle.documents import collections as ops
+    from tiering.lifecycle.documents import collections
     from tiering.policy.spans import unit_of
     from tiering.stores.bson.columns import document_columns
     from tiering.stores.bson.typed import typed
@@ -177,16 +177,16 @@ def documents_copy(values: dict[str, str], days: int) -> Found:
     with opened_documents(settings_of(values)) as (stores, dataset):
         from tiering.model import Unit
 
-        source = ops.hot(stores, dataset)
+        source = collections.hot(stores, dataset)
         unit = Unit(dataset.name, *unit_of(NOW + timedelta(days=days), dataset.unit))
         began = time.perf_counter()
-        tally = ops.DocumentTally()
+        tally = collections.DocumentTally()
         read = tally.passing(read_ahead(source.read(unit)))
         for _ in map_behind(lambda batch: source.documents.insert_missing("copy", batch), read):
             pass
         source.documents.drop("copy")
         with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
-            rows = (typed(batch, dataset)[0] for batch in ops.DocumentTally().passing(source.read(unit)))
+            rows = (typed(batch, dataset)[0] for batch in collections.DocumentTally().passing(source.read(unit)))
             parquet.write_parquet(rows, document_columns(dataset), dataset.key, file, scratch=stores.scratch_dir)
         return {"seconds": time.perf_counter() - began, "rows": tally.fingerprint.row_count}
 
@@ -197,12 +197,12 @@ def pump(source: str, source_table: str, target: str, target_table: str) -> Foun
 
     from tiering.lifecycle.plan.columns import plan_columns
     from tiering.stores.postgres import copy as pgcopy
-    from tiering.stores.postgres import partitions as tables
+    from tiering.stores.postgres import partitions
     from tiering.stores.postgres.connection import identifier
 
     _warm_up()
     reading, writing = psycopg2.connect(source), psycopg2.connect(target)
-    columns = plan_columns(tables.described_columns(reading, source_table))
+    columns = plan_columns(partitions.described_columns(reading, source_table))
     began = time.perf_counter()
     rows, size = pgcopy.stream_table(reading, identifier(source_table), writing, identifier(target_table), columns)
     writing.commit()

@@ -20,7 +20,7 @@ from tests.ingest.platform.platform_database import HOURS, identity
 from tiering.ingest.platform.api import make_ready
 from tiering.ingest.platform.stores.mongo import HOME
 from tiering.lifecycle import install
-from tiering.lifecycle.survey import dataset_named
+from tiering.lifecycle.planning.survey import dataset_named
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute
 

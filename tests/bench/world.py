@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tiering.lifecycle.survey import dataset_named, plan_dataset
+from tiering.lifecycle.planning.survey import dataset_named, plan_dataset
 from tiering.model import Dataset, Receipt, Span, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings

@@ -56,7 +56,7 @@ def test_help_of_one_command_imports_no_other(tmp_path: Path) -> None:
         "tiering.cli.lifecycle.moves",
         "tiering.cli.embedded",
         "tiering.cli.recovery",
-        "tiering.cli.platform",
+        "tiering.cli.startup",
     }
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.cli.test_commands import AT, Run, run  # noqa: F401 - a fixture
 from tests.text.test_outputs import terminal
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.table import format_value
 from tiering.model.text import format_bytes, significant
 from tiering.monitor.plan.metrics import shown_seconds
@@ -17,7 +17,7 @@ from tiering.monitor.plan.metrics import shown_seconds
 UNREADABLE = re.compile(r"-0\.0+\b|\d[eE][+-]\d\d\b|(?<![\d.,:])\b1 (units|moves|rows|objects|keys|files|days|pins)\b")
 UNIT = "technical_indicators/2024-01-05/g1"
 WHY = "the unit is younger than the age in its policy"
-WIDE = out.Table(
+WIDE = output.Table(
     "moves",
     ["unit", "rows", "due", "problem", "why"],
     [(UNIT, 1200, datetime(2024, 1, 5, 8, tzinfo=UTC), None, WHY)],
@@ -38,21 +38,23 @@ def test_narrow_table_wraps_text_then_hides_columns_then_expands(
     width: int, expected: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
-    out.emit(None, False, WIDE)
+    output.emit(None, False, WIDE)
     lines = capsys.readouterr().out.splitlines()
     assert max(map(len, lines)) <= width
     assert [" ".join(line.split()) for line in lines if "─" not in line] == ["moves", *expected]
 
 
 def test_empty_table_is_one_line_unless_its_columns_are_kept(capsys: pytest.CaptureFixture[str]) -> None:
-    out.emit(None, False, out.Table("holds", ["dataset"], []), out.Table("", ["a", "b"], [(1, None)], keep_empty=True))
+    output.emit(
+        None, False, output.Table("holds", ["dataset"], []), output.Table("", ["a", "b"], [(1, None)], keep_empty=True)
+    )
     assert capsys.readouterr().out.replace("─", "").split() == ["holds:", "none", "a", "b", "1"]
 
 
 def test_messages_wrap_on_a_terminal_and_keep_commands_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "40")
     with terminal() as written:
-        out.note("the unit is quarantined. HINT: `tiering release market_bars`.")
+        output.note("the unit is quarantined. HINT: `tiering release market_bars`.")
     assert b"".join(written).splitlines() == [b"the unit is quarantined. HINT:", b"  `tiering release market_bars`."]
 
 

@@ -11,7 +11,7 @@ from tests.wait import run_program
 
 pytestmark = pytest.mark.slow
 
-FORK_SERVER = "from deployments.forks import preload; assert preload()"
+FORK_SERVER = "from deployments.runtime.forks import preload; assert preload()"
 CHECKPOINT = """
 import pyarrow
 from tiering.lifecycle.checkpoints.in_gx import BatchValidator

@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from deployments.memory import clean_file_mappings
-from deployments.services import NAMES, make_service, supervise
+from deployments.runtime.memory import clean_file_mappings
+from deployments.runtime.services import NAMES, make_service, supervise
 from tests.deployments.projects import PROTECTED, SHIPPED
 from tests.wait import wait_until
 from tiering.errors import StoreUnavailable
@@ -82,7 +82,7 @@ def test_only_clean_file_mappings_are_released():
 def test_process_works_after_releasing_memory():
     program = """if True:
         import pyarrow, pyarrow.compute as pc, sqlite3, ssl
-        from deployments.memory import release_memory
+        from deployments.runtime.memory import release_memory
         before = pc.sum(pyarrow.array(range(100_000))).as_py()
         release_memory()
         print(before == pc.sum(pyarrow.array(range(100_000))).as_py(), bool(ssl.create_default_context()))

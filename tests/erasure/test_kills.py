@@ -13,7 +13,7 @@ from tests.lifecycle.world import NOW
 from tests.seeds import choose_seed
 from tiering.erasure.api import erase, plan_erasure
 from tiering.erasure.plan import DataSubject
-from tiering.lifecycle.audit import check_chain
+from tiering.lifecycle.compliance.audit import check_chain
 from tiering.lifecycle.fsck import fsck
 from tiering.settings import Settings
 

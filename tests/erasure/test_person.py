@@ -14,7 +14,7 @@ from tiering import errors
 from tiering.erasure.api import erase, plan_erasure, verify
 from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.audit import check_chain
+from tiering.lifecycle.compliance.audit import check_chain
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import Tier, Transition

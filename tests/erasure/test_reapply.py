@@ -28,7 +28,7 @@ from tiering.access.plan.sessions import user_key
 from tiering.context import load_policies
 from tiering.erasure import api
 from tiering.erasure.plan import DataSubject
-from tiering.lifecycle import marks
+from tiering.lifecycle.integrity import marks
 from tiering.settings import load_settings
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import execute

@@ -6,7 +6,7 @@ import random
 from pathlib import Path
 
 from tests.children import share_no_lock_with_forks
-from tests.faults.documents import grounds as documents
+from tests.faults.documents import grounds
 from tests.faults.files import grounds as files
 from tests.faults.ports import GroundKind
 from tests.faults.tables import grounds as bars
@@ -14,7 +14,7 @@ from tiering import kernels
 from tiering.embedded import Stack
 from tiering.stores.objects.s3 import S3Objects
 
-GROUNDS: tuple[GroundKind, ...] = (*bars.MODES, *documents.MODES, *files.MODES)
+GROUNDS: tuple[GroundKind, ...] = (*bars.MODES, *grounds.MODES, *files.MODES)
 
 
 def warm_up(stack: Stack, directory: Path, seed: int) -> None:
@@ -27,7 +27,7 @@ def warm_up(stack: Stack, directory: Path, seed: int) -> None:
         for days in (ground.young, ground.old):  # a merge with a warm copy, and one with a cold one
             ground.insert_late(random.Random(seed), days)
         ground.settle()
-    with documents.open_ground(True, stack, directory, seed, {}) as news:
+    with grounds.open_ground(True, stack, directory, seed, {}) as news:
         bars.stop_writers(news.writers)
         news.settle()
         settings = ground.settings

@@ -30,7 +30,8 @@ from tests.faults.wire import through_wire, wire_s3
 from tiering import errors
 from tiering.embedded.progress import POLL_SECONDS, WaitProgress
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install, unusual_expiry
+from tiering.lifecycle import install
+from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Dataset, Policies, State, Transition
 from tiering.settings import Settings

@@ -17,7 +17,7 @@ from prefect import flow, tags
 from prefect.states import Failed
 
 from deployments.changes import CREATED, ServerChange
-from deployments.first_backups import FirstBackups, schedule_first_backups
+from deployments.runtime.first_backups import FirstBackups, schedule_first_backups
 from flows.backup import backup
 from flows.lifecycle import hot_to_warm
 from tasks.drill import send_notification

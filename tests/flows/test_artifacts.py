@@ -16,7 +16,7 @@ from prefect.client.orchestration import get_client
 from prefect.exceptions import FlowPauseTimeout
 from prefect.runtime import flow_run
 
-from deployments.events import emit_alert_events
+from deployments.runtime.events import emit_alert_events
 from flows.lifecycle import hot_to_warm
 from tasks import artifacts, backup, drill, report, restores
 from tests.flows.test_restores import events
@@ -27,7 +27,7 @@ from tests.text.test_outputs import drill_report
 from tests.wait import run_program, wait_until
 from tiering.backup.api import LogGap
 from tiering.lifecycle.checkpoints import CheckpointReport, RuleFailure
-from tiering.lifecycle.deep_archive import RestoreChange
+from tiering.lifecycle.lake.deep_archive import RestoreChange
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered
 from tiering.model.text import one_line
@@ -163,7 +163,7 @@ def test_events_carry_text_unchanged() -> None:
     assert {one["resource"]["prefect.resource.id"] for one in told} >= {f"tiering.object.s3://files/{t}" for t in SHORT}
 
 
-@covers("deployments/events.py:emit_alert_events")
+@covers("deployments/runtime/events.py:emit_alert_events")
 def test_alert_that_fires_and_resolves_emits_events(prefect: None) -> None:
     values = {Series("silence", text): 400.0 for text in TEXTS.values() if len(text) < 500}
     standings = evaluate({}, values, 0.0)

@@ -25,8 +25,8 @@ from prefect.states import Cancelling, Crashed
 
 from deployments.bringup import PRELOAD_VARIABLES
 from deployments.engine import SLOW_START, SOCKET, connect, has_fork_server
-from deployments.forks import listen
-from deployments.lateness import skip_if_superseded
+from deployments.runtime.forks import listen
+from deployments.runtime.lateness import skip_if_superseded
 from tests.flows.test_worker import applied, client, resting, state_type
 from tests.flows.world import PROJECT, environment
 from tests.lifecycle.world import NOW, World, days_ago

@@ -22,7 +22,8 @@ from tests.flows.world import artifact, ask, environment, refuse_unit, run, stat
 from tests.lifecycle.world import NOW, World, days_ago
 from tiering.ingest.seed.api import SeedScale, seed
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install, marks
+from tiering.lifecycle import install
+from tiering.lifecycle.integrity import marks
 from tiering.model import Tier, Unit
 from tiering.model.results import MoveResult
 from tiering.policy.spans import add

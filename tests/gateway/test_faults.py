@@ -22,8 +22,8 @@ from tiering import errors
 from tiering.erasure.api import erase
 from tiering.erasure.plan import DataSubject
 from tiering.gateway.api import windows_of
-from tiering.gateway.proposals import propose
 from tiering.gateway.stores.server import UpstreamServer
+from tiering.gateway.trim_proposals import propose
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.model import Span, StorageClass, Transition

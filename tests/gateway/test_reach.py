@@ -17,7 +17,7 @@ from tests.gateway.fuzz import ODD
 from tests.seeds import choose_seed
 from tiering.gateway.plan.filters import of_filter, stub_query
 from tiering.gateway.plan.stubs import StubSummary
-from tiering.gateway.proposals import stub_of
+from tiering.gateway.trim_proposals import stub_of
 from tiering.originals.plan import CollectionLayout, Original, locate
 from tiering.policy.gateway import parse_gateway
 from tiering.settings import Settings

@@ -13,7 +13,7 @@ from tiering.ingest.seed import plan as seeds
 from tiering.ingest.seed.api import SeedScale, seed, seed_dataset
 from tiering.ingest.seed.documents import load_documents, make_document
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install, plans
+from tiering.lifecycle import install, saved_plans
 from tiering.model import Form, Tier, Transition, Unit
 from tiering.settings import Settings
 from tiering.stores.bson.encode import encode_documents
@@ -94,7 +94,7 @@ def test_documents_have_the_schema_drift_of_the_platform(world: World) -> None:
     undated = [d for d in made if isinstance(d["publish_time"], str)]
     assert len(undated) == 2
     assert load_documents(world.stores, dataset, unit, NOW, (20, 20), 7) == 10
-    (note,) = plans.notes_of(world.stores, dataset)
+    (note,) = saved_plans.notes_of(world.stores, dataset)
     assert (note.code, note.text.split()[0]) == ("undated", "1")
     sizes = [len(encode_documents([d]).document(0)) for d in made]
     assert 1_000 < sum(sizes) / len(sizes) < 5_000

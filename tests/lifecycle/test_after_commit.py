@@ -14,16 +14,16 @@ from tests.lifecycle.test_store_failures import assert_clear, with_settings
 from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import fetched
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import SweepResult, sweep
 from tiering.lifecycle.tables import hot_to_warm as handover
-from tiering.lifecycle.work import MoveContext
 from tiering.model import State, Transition
 from tiering.policy.spans import add
 from tiering.settings import Settings
 from tiering.stores.ledger.records import TrashRecord, UnitRecord
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch
 
 
@@ -78,7 +78,7 @@ def is_there(world: World, item: TrashRecord) -> bool:
         return any(world.stores.location(found.key) == item.location for found in world.stores.objects.list("lake/"))
     database = world.stores.hot if item.store == "hot" else world.stores.warm
     with database.transaction("look for", item.location) as connection:
-        return tables.exists(connection, item.location)
+        return partitions.exists(connection, item.location)
 
 
 def sweep_struck(world: World, call: str, strike: Callable[[], None], *, at: int = 1, after: bool) -> list[SweepResult]:
@@ -176,7 +176,7 @@ def test_conflict_while_retiring_the_source_does_not_repeat_the_commit(two: Worl
     assert wire.names.count("warm.begin commit") == 1
     assert wire.names.count("hot.begin settle") == 2
     with two.stores.hot.transaction("look", "sealed") as connection:
-        assert tables.partitions(connection, two.dataset, tables.sealed_parent(two.dataset.name)) == []
+        assert partitions.partitions(connection, two.dataset, partitions.sealed_parent(two.dataset.name)) == []
     assert two.rows() == rows
 
 
@@ -219,8 +219,8 @@ def test_two_movers_retire_the_same_source_concurrently(two: World, at: int) -> 
     assert len(met) == 1
     handover.retire_source(work.at(committed))
     with two.stores.hot.transaction("look", "sealed") as connection:
-        assert tables.partitions(connection, two.dataset, tables.sealed_parent(two.dataset.name)) == []
-        assert tables.exists(connection, tables.trash_table(committed.unit, move_id, "hot"))
+        assert partitions.partitions(connection, two.dataset, partitions.sealed_parent(two.dataset.name)) == []
+        assert partitions.exists(connection, partitions.trash_table(committed.unit, move_id, "hot"))
 
 
 # --- sweeping ---------------------------------------------------------------------------------------------------

@@ -14,10 +14,10 @@ from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import deep_archive as restores
-from tiering.lifecycle import readable
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.lake import deep_archive as restores
+from tiering.lifecycle.lake import readable
+from tiering.lifecycle.lake.lake_file import fetched
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.plan.storage_class import ready_about
 from tiering.lifecycle.sweep import sweep

@@ -16,7 +16,7 @@ import pytest
 import tiering.sql
 from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering import errors
-from tiering.lifecycle.audit import anchor_head, check_chain
+from tiering.lifecycle.compliance.audit import anchor_head, check_chain
 from tiering.settings import Settings
 from tiering.stores.ledger.units import audit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one

@@ -13,7 +13,7 @@ import pytest
 from tests.fakes import Tripwire, wired
 from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering import errors
-from tiering.lifecycle.backfill import BackfillResult, backfill
+from tiering.lifecycle.maintenance.backfill import BackfillResult, backfill
 from tiering.model import Tier, Transition, Unit
 from tiering.query.api import query
 from tiering.settings import Settings

@@ -18,7 +18,7 @@ from psycopg2.extras import execute_values
 from tests.builders import BAR_COLUMNS, bars, dataset, unit
 from tiering.errors import FingerprintMismatch, NotFound
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
-from tiering.lifecycle.work import verify_copy
+from tiering.lifecycle.move_context import verify_copy
 from tiering.model import Column, ColumnPrint, Fingerprint, Kind
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import fetch_value

@@ -13,9 +13,10 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tests.stores.test_lake import outside_catalog
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import columns, install
+from tiering.lifecycle import install
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan.steps import MoveStep
+from tiering.lifecycle.schema import columns
 from tiering.model import State, Transition
 from tiering.query.api import query
 from tiering.query.stores import duck

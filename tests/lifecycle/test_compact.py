@@ -19,8 +19,8 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tests.seeds import choose_seed
 from tests.stores.test_lake import outside_catalog
 from tiering import errors
-from tiering.lifecycle.compact import CompactionResult, compact
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.maintenance.compact import CompactionResult, compact
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Transition
 from tiering.query.api import query

@@ -23,7 +23,7 @@ from tiering.lifecycle.checkpoints.plan import COMPILED, CheckOperation, plan_ch
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import EXACT_COLUMN
 from tiering.stores.postgres import copy as pgcopy
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.suite_files import load_suite
 
 FRIDAY = unit("2024-01-05")
@@ -106,7 +106,7 @@ def test_random_units_get_the_results_of_great_expectations(connection, oracle, 
 
     dice, file, totals, wrong = random.Random(choose_seed()), tmp_path / "suite.json", Counter(), []
     of = dataset(name="drawn", key=("id", "ts"), suite=file.name, suite_file=str(file))
-    columns = plan_columns(tables.described_columns(connection, "public.drawn"))
+    columns = plan_columns(partitions.described_columns(connection, "public.drawn"))
     for number in range(count):
         file.write_text(json.dumps({"name": "drawn", "expectations": (suite := draw_suite(dice))}))
         with connection, connection.cursor() as cursor:

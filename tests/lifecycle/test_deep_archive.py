@@ -17,8 +17,8 @@ from tiering import errors
 from tiering.erasure.api import erase
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import rehydrate
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.maintenance import rehydrate
 from tiering.model import Span, State, StorageClass, Tier, Transition
 from tiering.policy.spans import parse_span
 from tiering.settings import Settings

@@ -18,7 +18,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.install import install_schemas
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
-from tiering.lifecycle.undo import return_unit
+from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import State, StorageClass, Tier, Transition
 from tiering.policy.parser import parse_policies
 from tiering.policy.spans import unit_of

@@ -19,8 +19,8 @@ from tiering import errors
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.tables import hot_to_warm
-from tiering.lifecycle.work import MoveContext
 from tiering.model import Transition
 from tiering.stores.opening import open_stores
 

@@ -16,9 +16,10 @@ from tests.together import undone
 from tests.together.installation import NOW, Installation, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install, marks
-from tiering.lifecycle.audit import anchor_head
+from tiering.lifecycle import install
+from tiering.lifecycle.compliance.audit import anchor_head
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.steps import run_step
 from tiering.model import Transition

@@ -11,12 +11,12 @@ from tests.lifecycle.world import World, days_ago, open_world
 from tests.older_postgres import MAJORS, older_postgres
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import unusual_expiry
 from tiering.lifecycle.plan.steps import MoveStep
+from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Tier, Transition, Unit
 from tiering.policy.spans import add
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch
 
 
@@ -144,7 +144,7 @@ def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: World
     for item in swept:
         database = world.stores.hot if item.store == "hot" else world.stores.warm
         with database.transaction("look", item.location) as connection:
-            assert not tables.exists(connection, item.location)
+            assert not partitions.exists(connection, item.location)
 
 
 @pytest.mark.slow

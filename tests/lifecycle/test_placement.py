@@ -18,7 +18,8 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering.cli.main import main
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install, placement
+from tiering.lifecycle import install
+from tiering.lifecycle.planning import placement
 from tiering.model import Plan, Tier, Transition
 from tiering.settings import Settings
 from tiering.stores.ledger import placement as pins

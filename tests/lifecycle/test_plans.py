@@ -23,7 +23,7 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install, plans
+from tiering.lifecycle import install, saved_plans
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Tier, Transition
 from tiering.settings import Settings
@@ -48,13 +48,13 @@ def world(fresh_settings: Settings) -> Iterator[World]:
 
 
 def sealed(world: World, **changed: Any) -> dict[str, Any]:
-    made = plans.make(world.stores, [world.dataset], NOW, **changed)
-    return plans.to_document(made, world.stores.policies.version)
+    made = saved_plans.make(world.stores, [world.dataset], NOW, **changed)
+    return saved_plans.to_document(made, world.stores.policies.version)
 
 
 def rehashed(document: dict[str, Any], **changed: Any) -> dict[str, Any]:
     content = {key: value for key, value in (document | changed).items() if key != "sha256"}
-    return content | {"sha256": plans._digest(content)}
+    return content | {"sha256": saved_plans._digest(content)}
 
 
 def moved(world: World) -> list[tuple[Any, ...]]:
@@ -119,12 +119,12 @@ def test_planning_works_in_a_read_only_session_and_writes_no_wal(
             execute(connection, "CREATE TEMPORARY TABLE scratch (x int)")
 
         def act() -> None:
-            made = plans.make(stores, [world.dataset], NOW)
+            made = saved_plans.make(stores, [world.dataset], NOW)
             assert {move.transition for move in made.plans[0].moves} == {
                 Transition.HOT_TO_WARM, Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD,
             }  # fmt: skip
-            plans.write(plans.to_document(made, stores.policies.version), tmp_path / "plan.json")
-            assert plans.notes_of(stores, world.dataset) == ()
+            saved_plans.write(saved_plans.to_document(made, stores.policies.version), tmp_path / "plan.json")
+            assert saved_plans.notes_of(stores, world.dataset) == ()
 
         assert_no_wal(world, act)
     assert (moved(world), objects(world)) == (before, things)
@@ -134,24 +134,24 @@ def test_planning_works_in_a_read_only_session_and_writes_no_wal(
 def test_saved_plan_is_private_complete_and_readable(world: World, tmp_path: Path) -> None:
     path = tmp_path / "plan.json"
     document = sealed(world)
-    plans.write(document, path)
+    saved_plans.write(document, path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert [file.name for file in tmp_path.iterdir()] == ["plan.json"]
-    assert plans.read(path) == json.loads(json.dumps(document))
+    assert saved_plans.read(path) == json.loads(json.dumps(document))
     assert document["policy_version"] == world.stores.policies.version
     assert {row["transition"] for row in document["moves"]} == {"hot-to-warm", "merge", "compress", "warm-to-cold"}
     for row in document["moves"]:
         assert row["estimate"]["seconds"] > 0
         assert row["location"]
     with pytest.raises(errors.PermanentError, match="No such file"):
-        plans.write(document, tmp_path / "nowhere" / "plan.json")
+        saved_plans.write(document, tmp_path / "nowhere" / "plan.json")
 
 
 def test_apply_moves_exactly_the_planned_units_and_is_idempotent(world: World) -> None:
     document, rows = sealed(world), world.rows()
     steps = {(row["begin"], row["transition"]) for row in document["moves"]}
     told: list[tuple[str, int, int]] = []
-    applied = plans.apply(world.stores, document, NOW, OWNER, lambda *news: told.append(news))
+    applied = saved_plans.apply(world.stores, document, NOW, OWNER, lambda *news: told.append(news))
     assert {(r.unit.begin.isoformat(), str(r.transition)) for r in applied.receipts} == steps
     assert {receipt.state for receipt in applied.receipts} == {State.COMMITTED}
     assert (applied.done_before, applied.problems) == (0, {})
@@ -160,10 +160,10 @@ def test_apply_moves_exactly_the_planned_units_and_is_idempotent(world: World) -
 
     before, things = moved(world), objects(world)
     for later in (NOW, NOW + timedelta(days=3)):
-        again = plans.apply(world.stores, document, later, OWNER)
+        again = saved_plans.apply(world.stores, document, later, OWNER)
         assert (again.done_before, again.receipts, again.problems) == (len(steps), (), {})
     assert (moved(world), objects(world)) == (before, things)
-    assert_no_wal(world, lambda: plans.apply(world.stores, document, NOW, OWNER))
+    assert_no_wal(world, lambda: saved_plans.apply(world.stores, document, NOW, OWNER))
 
 
 @pytest.mark.slow
@@ -172,7 +172,7 @@ def test_apply_skips_moves_finished_meanwhile_and_runs_the_rest(world: World) ->
     world.run(Transition.HOT_TO_WARM)  # another scheduler finishes some moves first
     begun = world.begin(Transition.MERGE)  # … and crashes during another
     lifecycle.run_moves(world.stores, [begun[0]], NOW, "a run that died", [MoveStep.SEAL])
-    applied = plans.apply(world.stores, document, NOW, OWNER)
+    applied = saved_plans.apply(world.stores, document, NOW, OWNER)
     assert applied.done_before == 2
     assert {receipt.state for receipt in applied.receipts} == {State.COMMITTED}
     assert len(applied.receipts) == len(document["moves"]) - 2
@@ -185,8 +185,8 @@ def test_a_move_that_was_open_when_the_plan_was_made_is_finished_once(world: Wor
     document = sealed(world)
     assert "SEALED" in {row["open_at"] for row in document["moves"]}
     lifecycle.run_move(world.stores, first, NOW, "the run that carried it on")
-    assert plans.apply(world.stores, document, NOW, OWNER).done_before == 1
-    assert plans.apply(world.stores, document, NOW, OWNER).receipts == ()
+    assert saved_plans.apply(world.stores, document, NOW, OWNER).done_before == 1
+    assert saved_plans.apply(world.stores, document, NOW, OWNER).receipts == ()
 
 
 @pytest.mark.slow
@@ -196,7 +196,7 @@ def test_concurrent_applies_do_each_move_once(world: World) -> None:
 
     def act() -> None:
         try:
-            ended.append(plans.apply(world.stores, document, NOW, OWNER))
+            ended.append(saved_plans.apply(world.stores, document, NOW, OWNER))
         except errors.TieringError as exc:
             ended.append(exc)
 
@@ -206,7 +206,7 @@ def test_concurrent_applies_do_each_move_once(world: World) -> None:
     for person in people:
         person.join()
     assert len(ended) == 2
-    plans_left = plans.apply(world.stores, document, NOW, OWNER)
+    plans_left = saved_plans.apply(world.stores, document, NOW, OWNER)
     assert plans_left.problems == {}
     assert world.rows() == rows
     with world.stores.warm.transaction("look", "audit", read_only=True) as connection:
@@ -227,10 +227,10 @@ def test_concurrent_applies_do_each_move_once(world: World) -> None:
 )
 def test_an_altered_file_is_refused(world: World, tmp_path: Path, spoil: Callable[[str], str], told: str) -> None:
     path = tmp_path / "plan.json"
-    plans.write(sealed(world), path)
+    saved_plans.write(sealed(world), path)
     path.write_text(spoil(path.read_text()))
     with pytest.raises(errors.PermanentError, match=told) as caught:
-        plans.read(path)
+        saved_plans.read(path)
     assert "tiering plan --out" in caught.value.hint
 
 
@@ -261,7 +261,7 @@ def test_plan_whose_units_have_moved_is_rejected_and_changes_nothing(
     change(world)
     before = moved(world)
     with pytest.raises(errors.PermanentError, match=told) as caught:
-        plans.apply(world.stores, document, NOW, OWNER)
+        saved_plans.apply(world.stores, document, NOW, OWNER)
     assert "1 of its units changed" in str(caught.value)
     assert moved(world) == before
 
@@ -274,7 +274,7 @@ def test_hold_lease_or_new_generation_makes_the_plan_stale(world: World) -> None
     assert [row["transition"] for row in document["moves"]] == ["expire"]
     hold(world)
     with pytest.raises(errors.PermanentError, match="case 12|warm-to-cold"):
-        plans.apply(world.stores, document, NOW, OWNER)
+        saved_plans.apply(world.stores, document, NOW, OWNER)
     world.stores.ledger.lift_hold(world.dataset.name, days_ago(4000), "closed", "test")
 
     document = sealed(world)
@@ -283,25 +283,25 @@ def test_hold_lease_or_new_generation_makes_the_plan_stale(world: World) -> None
         world.stores.ledger.lease(merge, "run 7"),
         pytest.raises(errors.PermanentError, match="leased: run 7 is moving it"),
     ):
-        plans.apply(world.stores, document, NOW, OWNER)
+        saved_plans.apply(world.stores, document, NOW, OWNER)
     lifecycle.run_move(world.stores, merge, NOW, OWNER)
     world.insert_day(days_ago(30), symbols=1, minutes=5, source="later still")
     world.run(Transition.MERGE)
     stale = rehashed(document, ledger_position=10**6)  # as if those merges predated the plan
     with pytest.raises(errors.PermanentError, match="generation changed from 1 to 3"):
-        plans.apply(world.stores, stale, NOW, OWNER)
+        saved_plans.apply(world.stores, stale, NOW, OWNER)
 
 
 @pytest.mark.slow
 def test_plan_that_is_old_from_the_future_or_of_another_policy_is_rejected(world: World) -> None:
     document, before = sealed(world), moved(world)
     with pytest.raises(errors.PermanentError, match="more than 24 h old"):
-        plans.apply(world.stores, document, NOW + timedelta(hours=24, seconds=1), OWNER)
+        saved_plans.apply(world.stores, document, NOW + timedelta(hours=24, seconds=1), OWNER)
     with pytest.raises(errors.PermanentError, match="which is after"):
-        plans.apply(world.stores, document, NOW - timedelta(seconds=1), OWNER)
+        saved_plans.apply(world.stores, document, NOW - timedelta(seconds=1), OWNER)
     other = replace(world.stores, policies=replace(world.stores.policies, version="another"))
     with pytest.raises(errors.PermanentError, match="policy file has changed"):
-        plans.apply(other, document, NOW, OWNER)
+        saved_plans.apply(other, document, NOW, OWNER)
     assert moved(world) == before
 
 
@@ -340,7 +340,7 @@ def test_rows_overlapping_a_partition_of_another_length_are_reported_and_not_pla
     plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW)
     (stay,) = [stay for stay in plan.stays if stay.unit.begin == begin]
     assert (stay.tier, stay.reasons[0].code) == (Tier.HOT, "overlap")
-    applied = plans.apply(world.stores, sealed(world), NOW, OWNER)
+    applied = saved_plans.apply(world.stores, sealed(world), NOW, OWNER)
     assert applied.problems == {}
 
     # The remedy from docs/runbooks/stuck-unit.md: a partition for whatever range is free.
@@ -367,5 +367,5 @@ def test_rows_outside_the_calendar_are_counted(world: World) -> None:
             """INSERT INTO hot.market_bars SELECT 'S', 'US', '1m', at, 1, 1, 1, 1, 1, 1, 'test'
                FROM unnest('{infinity,-infinity,9999-06-01}'::timestamptz[]) at""",
         )
-    (note,) = plans.notes_of(world.stores, world.dataset)
+    (note,) = saved_plans.notes_of(world.stores, world.dataset)
     assert (note.code, note.text[:6]) == ("undated", "3 rows")

@@ -14,16 +14,16 @@ from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
 from tiering.lifecycle.tables import hot_to_warm as handover
 from tiering.lifecycle.tables.compress import TableCompression
-from tiering.lifecycle.work import MoveContext
 from tiering.model import Plan, State, Transition
 from tiering.settings import Settings
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.units import Ledger
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch
 
 CORRECTION = "INSERT INTO hot.market_bars VALUES ('S1','US','1m',%s,1,2,1,1,7,7,'test')"
@@ -97,7 +97,8 @@ def test_unit_that_moves_while_another_scheduler_prepares_is_not_recreated(world
     install.prepare_units(slow, world.dataset, world.now)
     with world.stores.hot.transaction("look", "partitions") as connection:
         attached = {
-            part.begin for part in tables.partitions(connection, world.dataset, tables.hot_parent(world.dataset))
+            part.begin
+            for part in partitions.partitions(connection, world.dataset, partitions.hot_parent(world.dataset))
         }
     assert day not in attached, "the correction would appear beside the old row and never be merged"
     assert [receipt.state for receipt in world.run(Transition.MERGE)] == [State.COMMITTED]
@@ -180,7 +181,7 @@ def test_sweep_drops_the_hot_copy_that_a_crash_left_attached(fresh_two_database_
 
         sweep(world.stores, world.now + timedelta(days=3), "test")
         with world.stores.hot.transaction("look", "sealed") as connection:
-            assert tables.partitions(connection, world.dataset, tables.sealed_parent(world.dataset.name)) == []
+            assert partitions.partitions(connection, world.dataset, partitions.sealed_parent(world.dataset.name)) == []
         with world.stores.warm.transaction("look", "warm") as connection:
             assert fetch(connection, "SELECT count(*) FROM warm.market_bars") == [(120,)]
 

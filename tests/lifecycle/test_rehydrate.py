@@ -15,14 +15,14 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tests.seeds import choose_seed
 from tests.stores.test_lake import outside_catalog
 from tiering import errors
-from tiering.lifecycle import rehydrate
 from tiering.lifecycle.api import survey
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Form, Span, State, Tier, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch_one
 from tiering.stores.warm.rehydrate import list_copies
 
@@ -61,7 +61,7 @@ def bring(
 def copies(world: World) -> list[int]:
     with world.stores.warm.transaction("list", "copies") as connection:
         found = list_copies(connection, "market_bars")
-        attached = tables.children(connection, tables.warm_parent("market_bars"))
+        attached = partitions.children(connection, partitions.warm_parent("market_bars"))
     assert sorted(copy.location for copy in found) == sorted(attached)
     return [(days_ago(0) - copy.unit.begin).days for copy in found]
 

@@ -13,11 +13,11 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import install
 from tiering.lifecycle.sweep import sweep
-from tiering.lifecycle.undo_requests import list_undoable
+from tiering.lifecycle.undo.undo_requests import list_undoable
 from tiering.model import Transition, Unit
 from tiering.policy.spans import add
 from tiering.settings import Settings
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute
 
 
@@ -41,7 +41,7 @@ def test_partitions_that_stay_empty_are_swept_after_the_grace_period(world: Worl
 
     def begins() -> list[datetime]:
         with world.stores.hot.transaction("list", "partitions") as connection:
-            return [p.begin for p in tables.partitions(connection, world.dataset, "hot.market_bars") if p.begin]
+            return [p.begin for p in partitions.partitions(connection, world.dataset, "hot.market_bars") if p.begin]
 
     before, over = begins(), add(NOW, world.stores.policies.grace)
     assert not sweep(world.stores, NOW, "test")

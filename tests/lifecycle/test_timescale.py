@@ -21,7 +21,7 @@ from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Tier, Transition
 from tiering.policy.spans import add
 from tiering.query.api import query
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
 pytestmark = pytest.mark.slow
@@ -108,7 +108,7 @@ def test_a_unit_goes_cold_in_one_transaction_and_can_be_undone_until_the_sweep(w
     over = add(later, world.stores.policies.undo_window).replace(minute=1)
     sweep(world.stores, over, "test")
     with world.stores.warm.transaction("look", "trash") as connection:
-        assert not any(tables.exists(connection, location) for location in waiting)
+        assert not any(partitions.exists(connection, location) for location in waiting)
     assert world.rows() == rows
 
 

@@ -14,7 +14,7 @@ from psycopg2.extensions import connection as Connection
 from tests.lifecycle.world import NOW, POLICIES, World, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import fetched
 from tiering.model import State, Tier, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings

@@ -14,8 +14,8 @@ from tiering.lifecycle import install
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
-from tiering.lifecycle.undo import return_to_superseded, return_unit
-from tiering.lifecycle.undo_requests import cancel_expiries
+from tiering.lifecycle.undo.undo_requests import cancel_expiries
+from tiering.lifecycle.undo.undo_unit import return_to_superseded, return_unit
 from tiering.model import Span, Tier, Transition
 from tiering.query.api import query
 from tiering.stores.ledger.trash import block_moves

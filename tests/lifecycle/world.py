@@ -13,14 +13,14 @@ from psycopg2 import sql
 
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import fetched
 from tiering.model import Dataset, Policies, Receipt, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.parquet import file as parquet
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch, identifier
 
 NOW = datetime(2024, 6, 20, 12, tzinfo=UTC)
@@ -46,7 +46,7 @@ class World:
                               9 + s, 11 + s + m * 0.00000001, 100 * m, 1000.25 * m, %(source)s
                        FROM generate_series(1, %(symbols)s) s, generate_series(0, %(minutes)s - 1) m
                        ON CONFLICT DO NOTHING"""
-                ).format(identifier(tables.hot_parent(self.dataset))),
+                ).format(identifier(partitions.hot_parent(self.dataset))),
                 {"day": day, "symbols": symbols, "minutes": minutes, "source": source},
             )
 

@@ -17,7 +17,7 @@ from tests.lifecycle.validations import HOSTILE, move_of, validated
 from tests.lifecycle.world import POLICIES, days_ago
 from tests.text.difficult import acting
 from tests.wait import run_program
-from tiering.lifecycle import results
+from tiering.lifecycle.integrity import validation_results
 from tiering.model.text import lines
 from tiering.monitor.docs import DataDocs
 from tiering.monitor.polling import Poller
@@ -80,7 +80,7 @@ def write_suite(policy_file, validation):
 
 def store(ledger, validation, days=10, dataset="readings"):
     with ledger.transaction("store", "a result") as connection:
-        results.store(connection, move_of(dataset, days_ago(days)), validation, validation["success"])
+        validation_results.store(connection, move_of(dataset, days_ago(days)), validation, validation["success"])
 
 
 @contextmanager

@@ -31,7 +31,7 @@ from tiering.policy.spans import subtract, unit_of
 from tiering.settings import Settings
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.opening import Stores, open_stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch, identifier
 
 Verdicts = dict[str, tuple[bool | None, ...]]
@@ -84,7 +84,7 @@ class TableSource:
         with self.stores.hot.transaction("insert", "rows") as connection:
             for row in rows:
                 values = sql.SQL(", ").join(sql.Literal(row[column.name]) for column in self.columns)
-                into = identifier(tables.hot_parent(self.dataset))
+                into = identifier(partitions.hot_parent(self.dataset))
                 execute(connection, sql.SQL("INSERT INTO {} ({}) VALUES ({})").format(into, names, values))
         install.prepare_units(self.stores, self.dataset, NOW)
         return rows

@@ -44,7 +44,7 @@ disaster_recovery:
 POLICY = DATA + STRATEGY + RECOVERY
 ROWS = 1 + 2 + 4
 FOREIGN = re.compile("mongo|redis|market_bars|positions|trading_api", re.IGNORECASE)
-SERVICES = """from pathlib import Path; from deployments.services import run_services
+SERVICES = """from pathlib import Path; from deployments.runtime.services import run_services
 run_services(["postgresql-log", "mongodb-log", "heartbeat"], Path("logs"))"""
 
 

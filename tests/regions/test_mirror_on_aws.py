@@ -22,7 +22,7 @@ from tiering.regions.buckets import BucketPair
 from tiering.regions.config import read_regions
 from tiering.regions.mirror import BucketMirror, open_mirror
 from tiering.regions.mirrors import MirrorService
-from tiering.regions.plan import pace
+from tiering.regions.plan import listing_interval
 from tiering.settings import load_settings
 from tiering.stores.objects.ownership import why_refused
 from tiering.stores.objects.s3 import S3Objects
@@ -211,7 +211,9 @@ def test_long_interval_is_the_default_only_on_aws(site):
 
 
 def test_comparisons_of_60_000_objects_cost_under_a_dollar_a_month():
-    assert (2 * 61 + 3) * MONTH / pace.rest_after(120_000, 0, pace.BILLED_INTERVAL) * PUT_USD < 1
+    assert (2 * 61 + 3) * MONTH / listing_interval.rest_after(
+        120_000, 0, listing_interval.BILLED_INTERVAL
+    ) * PUT_USD < 1
 
 
 class Meter:
@@ -259,7 +261,7 @@ class Meter:
 @pytest.fixture
 def metered(site):
     with http_proxy(site.url, meter := Meter(site)) as url:
-        site.write("", site.east, s3_url=url, mirror_interval_seconds=int(pace.BILLED_INTERVAL))
+        site.write("", site.east, s3_url=url, mirror_interval_seconds=int(listing_interval.BILLED_INTERVAL))
         site.write("west", site.west, s3_url=url)
         site.write("north", s3_url=url)
         read_regions(load_settings()).lease().take("east", datetime.now(UTC))
@@ -287,7 +289,9 @@ def test_heartbeats_arrive_before_the_lag_alert_for_under_a_dollar(site, metered
     for key in (old := [f"heartbeat/0{number:02}" for number in range(61)]):
         put(site.east["files"], key)
         meter.written[site.east["files"].bucket, key] = meter.now - 5
-    mirror = BucketMirror(mirrors["files"].pair, timedelta(minutes=20), None, interval_seconds=pace.BILLED_INTERVAL)
+    mirror = BucketMirror(
+        mirrors["files"].pair, timedelta(minutes=20), None, interval_seconds=listing_interval.BILLED_INTERVAL
+    )
     meter.run([mirror], 1)
     site.east["files"].delete(old[:60])  # as many expire as are written
     costs, delay = meter.run([mirror], HOUR, "files", [(55 + 60 * n, f"heartbeat/1{n:02}") for n in range(60)])

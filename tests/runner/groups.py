@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, TextIO
 
-from deployments.interrupts import stop_children
+from deployments.runtime.interrupts import stop_children
 from tiering.embedded.processes import find_descendants
 from tiering.embedded.progress import WaitProgress
 

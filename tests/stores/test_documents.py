@@ -24,7 +24,7 @@ from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch, hash_batches, ids
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.remove import ConditionalRemoval
-from tiering.stores.servers.shapes import mongo_shape
+from tiering.stores.servers.schema_shapes import mongo_shape
 
 DAY = datetime(2024, 3, 1, tzinfo=UTC)
 DAY_MS = int(DAY.timestamp() * 1000)

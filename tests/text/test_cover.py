@@ -29,11 +29,11 @@ EXCUSED = {
         "its own words alone": {
             "tiering/cli/main.py": ("_exit_interrupted",),
             "tiering/kernels.py": ("",),
-            "tiering/stores/postgres/restored.py": ("configure_recovery",),
+            "tiering/stores/postgres/restore_settings.py": ("configure_recovery",),
             "deployments/apply.py": ("main", "deploy_with_prefect"),
             "deployments/engine.py": ("warn_once",),
             "deployments/pool.py": ("",),
-            "deployments/restart.py": ("log_to_stderr",),
+            "deployments/runtime/restart.py": ("log_to_stderr",),
             "tasks/backup.py": ("check_monitor_liveness",),
             "tiering/ingest/seed/api.py": ("_load",),
         },

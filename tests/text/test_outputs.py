@@ -26,19 +26,18 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from pydantic import SecretStr
 
-from deployments.services import supervise
+from deployments.runtime.services import supervise
 from tests.recovery.test_notify import http_receiver, mail_receiver
 from tests.stores.objects.directory import DirectoryObjects
 from tests.text.difficult import HALF, NUL, TEXTS, acting, covers, demand_harmless, squeezed
 from tiering import errors
 from tiering.access.metrics import ClientMetrics
 from tiering.backup.vault.encrypted import Keyring, Vault
-from tiering.cli import embedded
-from tiering.cli import output as out
+from tiering.cli import embedded, output
 from tiering.cli.common import run_in_foreground
 from tiering.erasure.plan import certificate_text
 from tiering.ingest.files.formats import open_sheets
-from tiering.lifecycle import plans
+from tiering.lifecycle import saved_plans
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Defect, DrillReport, Incident, Measured, Phase, Recovery
 from tiering.model.text import lines, one_line
@@ -71,12 +70,12 @@ def error(text: str) -> errors.TieringError:
 @each
 @covers("tiering/cli/output.py:emit", "tiering/cli/table.py:print_tables")
 def test_tables_and_json_preserve_text(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    table = out.Table(text, [text], [[text]])
-    out.emit(None, False, table)
+    table = output.Table(text, [text], [[text]])
+    output.emit(None, False, table)
     shown = capsys.readouterr().out
     assert not acting(shown)
     assert squeezed(lines(text)) in squeezed(shown)
-    out.emit({"it": text, text: 1}, True)
+    output.emit({"it": text, text: 1}, True)
     told = capsys.readouterr().out
     assert told.encode().count(b"\n") == 1
     assert json.loads(told) == {"it": text, text: 1}
@@ -85,14 +84,14 @@ def test_tables_and_json_preserve_text(text: str, capsys: pytest.CaptureFixture[
 @each
 @covers("tiering/cli/output.py:print_error", "tiering/cli/output.py:note", "tiering/cli/output.py:print_text")
 def test_errors_and_notes_stay_text(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    out.print_error(error(text), True)
+    output.print_error(error(text), True)
     told = capsys.readouterr()
     assert told.err.count("\n") == 1
     assert not acting(told.err)
     fields = json.loads(told.out)["error"]
     assert (fields["operation"], fields["subject"], fields["cause"], fields["hint"]) == (text,) * 4
-    out.note(text)
-    out.print_text(text)
+    output.note(text)
+    output.print_text(text)
     told = capsys.readouterr()
     assert told.out == told.err == lines(text) + "\n"
     assert not acting(told.out)
@@ -148,7 +147,7 @@ class Talker(Service):
 def test_progress_output_is_escaped() -> None:
     text = " ".join(text for text in TEXTS.values() if len(text) < 200)
     with terminal() as written:
-        with out.progress(text) as advance:
+        with output.progress(text) as advance:
             advance(1, text)
         with embedded.show_progress() as report:
             report("server", text)
@@ -170,7 +169,7 @@ def test_log_record_stays_on_one_line(text: str) -> None:
     logging.root.handlers.clear()
     try:
         with redirect_stderr(written):
-            out.prepare_logging()
+            output.prepare_logging()
             log = logging.getLogger("tiering.text")
             log.warning("%s and %d", text, 1)
             first = written.getvalue()
@@ -187,7 +186,7 @@ def test_log_record_stays_on_one_line(text: str) -> None:
 
 
 @each
-@covers("deployments/services.py:log")
+@covers("deployments/runtime/services.py:log")
 def test_service_log_is_escaped(text: str, tmp_path: Path) -> None:
     stop = threading.Event()
 
@@ -335,9 +334,9 @@ def test_value_that_csv_cannot_represent_is_refused(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-@covers("tiering/lifecycle/plans.py:write", "tiering/recovery/evidence.py:keep")
+@covers("tiering/lifecycle/saved_plans.py:write", "tiering/recovery/evidence.py:keep")
 def test_saved_plans_and_evidence_preserve_text(tmp_path: Path) -> None:
-    plans.write(TEXTS | {"it": HALF}, tmp_path / "plan.json")
+    saved_plans.write(TEXTS | {"it": HALF}, tmp_path / "plan.json")
     assert json.loads((tmp_path / "plan.json").read_text(encoding="utf-8")) == TEXTS | {"it": HALF}
     key = Keyring(SecretStr(b64encode(secrets.token_bytes(32)).decode()))
     signer = evidence.EvidenceSigner.of(secrets.token_bytes(32))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from deployments.first_commands import first_commands
+from deployments.runtime.first_commands import first_commands
 from tests.together.installation import NOW, SHIPPED, Installation, days_ago
 from tiering import errors
 from tiering.access import open_access

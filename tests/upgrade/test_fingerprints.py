@@ -16,11 +16,11 @@ from tiering.erasure.api import erase
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.compact import compact
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import fetched
+from tiering.lifecycle.maintenance.compact import compact
+from tiering.lifecycle.maintenance.rehydrate import rehydrate
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.rehydrate import rehydrate
 from tiering.model import Span, Transition
 from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.ledger.records import fingerprint_from_json, fingerprint_to_json

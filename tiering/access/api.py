@@ -22,7 +22,7 @@ from tiering.access.plan.keys import (
     Kind,
 )
 from tiering.access.read.by_key import Answer, Budgets
-from tiering.access.read.reads import reading_as
+from tiering.access.read.read_log import reading_as
 from tiering.access.read.results import Correlation
 from tiering.access.read.tickets import Ticket, TicketState, TicketStatus
 from tiering.access.write.through import Written

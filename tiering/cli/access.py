@@ -10,7 +10,7 @@ import typer
 
 from tiering import errors
 from tiering.access.plan.warming import Mode, mode_at
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Json, instant
 from tiering.context import opened
 from tiering.model.text import plural
@@ -61,7 +61,7 @@ def warm(
     runs = []
     for market_code in [market] if market else MARKETS:
         chosen = mode or mode_at(market_code, now)
-        with out.progress(f"warming {market_code}") as advance:
+        with output.progress(f"warming {market_code}") as advance:
             warmed = warm_market(
                 settings, policies, market_code, chosen, now, predicted=predicted, dry_run=dry_run, any_day=any_day,
                 advance=lambda done, total: advance(total=total, done=done),
@@ -69,7 +69,7 @@ def warm(
         runs.append(warmed)
     _show_warmed(runs, as_json, dry_run)
     if any(warmed.failed for warmed in runs):
-        raise typer.Exit(out.FAILED)
+        raise typer.Exit(output.FAILED)
 
 
 def _predicted(stores: Stores, now: datetime) -> tuple[KeyPrediction, ...]:
@@ -78,7 +78,7 @@ def _predicted(stores: Stores, now: datetime) -> tuple[KeyPrediction, ...]:
     try:
         return preload.predict(stores, now)
     except errors.TieringError as exc:
-        out.note(f"no predictions: {exc}")
+        output.note(f"no predictions: {exc}")
         return ()
 
 
@@ -91,12 +91,12 @@ def _show_warmed(runs: list[WarmingResult], as_json: bool, dry_run: bool) -> Non
         rows = [(c.candidate.key, c.size_bytes, c.candidate.probability, c.candidate.why, c.left_out) for c in shown]
         title = f"{run.market} {run.mode}{' (dry run)' if dry_run else ''}: {run}"
         if rows:
-            tables.append(out.Table(title, heads, rows, ["probability", "bytes"]))
+            tables.append(output.Table(title, heads, rows, ["probability", "bytes"]))
         elif not as_json:
-            out.note(title)
+            output.note(title)
         for note in run.notes:
-            out.note(f"{run.market}: {note}")
-    out.emit({"dry_run": dry_run, "markets": runs}, as_json, *tables)
+            output.note(f"{run.market}: {note}")
+    output.emit({"dry_run": dry_run, "markets": runs}, as_json, *tables)
 
 
 @preload_app.command()
@@ -113,8 +113,8 @@ def train(at: At = None, as_json: Json = False) -> None:
 
     with opened() as stores:
         trained = preload.train(stores, instant(at))
-    out.emit(trained, as_json)
-    out.note(str(trained))
+    output.emit(trained, as_json)
+    output.note(str(trained))
 
 
 @preload_app.command("show")
@@ -131,8 +131,8 @@ def show_preload(at: At = None, as_json: Json = False) -> None:
         trained, expected = preload.show(stores), preload.predict(stores, now)
     rows = [[prediction.key, f"{prediction.probability:.2f}"] for prediction in expected]
     title = f"keys expected at {now:%Y-%m-%d %H:%M}Z"
-    out.emit({"training": trained, "expected": expected}, as_json, out.Table(title, ["key", "probability"], rows))
-    out.note(f"last training: {trained or 'none yet'}")
+    output.emit({"training": trained, "expected": expected}, as_json, output.Table(title, ["key", "probability"], rows))
+    output.note(f"last training: {trained or 'none yet'}")
 
 
 @sessions_app.command("show")
@@ -142,12 +142,12 @@ def show_sessions(as_json: Json = False) -> None:
     Examples:
         tiering sessions show
     """
-    from tiering.access import rebalance as ops
+    from tiering.access import rebalance
 
-    ranges = ops.show(_url())
+    ranges = rebalance.show(_url())
     heads = ["ranges", "tags", "slots", "master", "keys"]
     rows = [(f"{s.first}–{s.last}", " – ".join(s.tags), "–".join(map(str, s.slots)), s.master, s.keys) for s in ranges]
-    out.emit({"stretches": ranges}, as_json, out.Table("sessions", heads, rows))
+    output.emit({"stretches": ranges}, as_json, output.Table("sessions", heads, rows))
 
 
 @sessions_app.command()
@@ -165,14 +165,14 @@ def rebalance(
         tiering sessions rebalance --dry-run
         tiering sessions rebalance --seconds 60
     """
-    from tiering.access import rebalance as ops
+    from tiering.access import rebalance
 
-    done = ops.rebalance(_url(), lambda: time.sleep(seconds), tolerance=tolerance, dry_run=dry_run)
+    done = rebalance.rebalance(_url(), lambda: time.sleep(seconds), tolerance=tolerance, dry_run=dry_run)
     rows = [(s.number, s.slot, s.source, s.target, round(s.load)) for s in done.shifts]
     title = "ranges to move" if dry_run else f"ranges moved ({plural(done.keys, 'key')})"
-    table = out.Table(title, ["range", "slot", "from", "to", done.measure], rows)
-    loads = out.Table("load before", ["master", done.measure], [(name, round(n)) for name, n in done.loads.items()])
-    out.emit({"dry_run": dry_run, **out.plain(done)}, as_json, loads, table)
+    table = output.Table(title, ["range", "slot", "from", "to", done.measure], rows)
+    loads = output.Table("load before", ["master", done.measure], [(name, round(n)) for name, n in done.loads.items()])
+    output.emit({"dry_run": dry_run, **output.plain(done)}, as_json, loads, table)
 
 
 def _url() -> SecretStr:

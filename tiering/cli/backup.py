@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering import errors
-from tiering.cli import backup_location
-from tiering.cli import output as out
+from tiering.cli import backup_location, output
 from tiering.cli.common import Cluster, Json, actor, run_in_foreground
 from tiering.model.backup import CLOCK_AHEAD_MAX, BackupKind, BackupState, StoreName
 from tiering.model.text import format_bytes, plural
@@ -70,16 +69,18 @@ def backups(context: typer.Context, store: Only = None, as_json: Json = False) -
     tables = [_entries_table(entries, now), *([_due_table(due)] if due else [])]
     if clusters := _clusters(archives):
         heads = ["store", "source", "cluster", "version", "state", "from", "to"]
-        tables.append(out.Table("clusters", heads, [tuple(cluster.values()) for cluster in clusters], ["source"]))
+        tables.append(output.Table("clusters", heads, [tuple(cluster.values()) for cluster in clusters], ["source"]))
     if archives:
         heads = ["store", "source", "timeline", "state", "parent", "fork", "forked at", "from", "to"]
         rows = [tuple(timeline.values()) for timeline in timelines]
-        tables.append(out.Table("timelines", heads, rows, ["source", "fork"]))
+        tables.append(output.Table("timelines", heads, rows, ["source", "fork"]))
         rows = [tuple(one.values()) for one in latest]
-        tables.append(out.Table("latest recoverable time", ["store", "source", "time", "problem"], rows))
+        tables.append(output.Table("latest recoverable time", ["store", "source", "time", "problem"], rows))
     if gaps:
-        tables.append(out.Table("gaps", ["store", "source", "gap"], [(g.store, g.source, g.text) for g in gaps]))
-    out.emit(document | {"clusters": clusters, "timelines": timelines, "latest_recoverable": latest}, as_json, *tables)
+        tables.append(output.Table("gaps", ["store", "source", "gap"], [(g.store, g.source, g.text) for g in gaps]))
+    output.emit(
+        document | {"clusters": clusters, "timelines": timelines, "latest_recoverable": latest}, as_json, *tables
+    )
 
 
 def _clusters(archives: list[ArchiveState]) -> list[dict[str, object]]:
@@ -128,7 +129,7 @@ def retention(
 
     now = datetime.now(UTC)
     settings, catalogue = api.opened()
-    with out.progress("retention") as advance:
+    with output.progress("retention") as advance:
         outcomes = api.retain(
             settings, catalogue, now, actor(), apply=apply, store=store, progress=advance,
             expire_unreadable=expire_unreadable,
@@ -156,10 +157,10 @@ def retention(
         text = f"keep {plural(len(plan.logs) - len(plan.removed_logs), 'range')}, expire {len(plan.removed_logs):,}"
         rows += [(plan.store, plan.source, "archive", "", text)] if plan.logs else []
         for problem in filter(None, (plan.refused, outcome.skipped)):
-            out.note(f"{plan.store}/{plan.source}: nothing expires: {problem}")
+            output.note(f"{plan.store}/{plan.source}: nothing expires: {problem}")
     title = "retention applied" if apply else "retention (add --apply to delete what has expired)"
     heads = ["store", "source", "backup", "action", "reason"]
-    out.emit({"now": now, "retention": document}, as_json, out.Table(title, heads, rows, ["source", "store"]))
+    output.emit({"now": now, "retention": document}, as_json, output.Table(title, heads, rows, ["source", "store"]))
 
 
 def backup(
@@ -195,21 +196,23 @@ def backup(
         if is_primary and (url := sources_to_back_up(settings, store).get(source_name)):
             standalone_guard(settings, VAULT)(False)  # a copy must not lose the flag that shows what it is
             backups.make_primary(url)
-        with out.progress(f"backing up {store}/{source_name}") as advance:
+        with output.progress(f"backing up {store}/{source_name}") as advance:
             new_backup = api.take(settings, catalogue, store, kind, source_name, datetime.now(UTC), advance)
-        with out.progress(f"verifying {new_backup.backup_id}") as advance:
+        with output.progress(f"verifying {new_backup.backup_id}") as advance:
             backups.verify(new_backup, datetime.now(UTC), advance)
         if proof:
-            with out.progress(f"test-restoring {new_backup.backup_id}") as advance:
+            with output.progress(f"test-restoring {new_backup.backup_id}") as advance:
                 backups.prove(new_backup, datetime.now(UTC), advance)
         if consistency := new_backup.facts.get("consistency"):
-            out.note(f"{backups.subject}: {consistency}.")
+            output.note(f"{backups.subject}: {consistency}.")
         if is_of_another_cluster(catalogue, new_backup):
             remedy = f"If it has replaced the primary, run `tiering backup {store} --primary`."
-            out.note(f"{backups.subject}: the earlier backups are of another cluster than this server. {remedy}")
+            output.note(f"{backups.subject}: the earlier backups are of another cluster than this server. {remedy}")
         taken.append(catalogue.entry(new_backup.backup_id))
     _update_catalogue_table(settings, catalogue)
-    out.emit({"backups": [_document_of(entry) for entry in taken]}, as_json, _entries_table(taken, datetime.now(UTC)))
+    output.emit(
+        {"backups": [_document_of(entry) for entry in taken]}, as_json, _entries_table(taken, datetime.now(UTC))
+    )
 
 
 def verify(
@@ -238,7 +241,7 @@ def verify(
     problems: list[errors.TieringError] = []
     for entry in chosen:
         backups = api.backups_of(catalogue, entry.backup.store, entry.backup.source, settings.scratch_dir)
-        with out.progress(f"verifying {entry.backup.backup_id}") as advance:
+        with output.progress(f"verifying {entry.backup.backup_id}") as advance:
             try:
                 backups.verify(entry.backup, datetime.now(UTC), advance)
                 if proof:
@@ -248,8 +251,8 @@ def verify(
     _update_catalogue_table(settings, catalogue)
     after = [catalogue.entry(entry.backup.backup_id) for entry in chosen]
     document = {"backups": [_document_of(entry) for entry in after], "problems": [str(problem) for problem in problems]}
-    out.emit(document, as_json, _entries_table(after, datetime.now(UTC)))
-    out.exit_on_problems(problems, out.DIFFERENCES)
+    output.emit(document, as_json, _entries_table(after, datetime.now(UTC)))
+    output.exit_on_problems(problems, output.DIFFERENCES)
 
 
 def restore(
@@ -292,13 +295,13 @@ def restore(
     settings = load_recovery_settings()
     catalogue = open_catalogue(settings)
     place = load_url(into.removeprefix("env:")).get_secret_value() if into.startswith("env:") else into
-    with out.progress(f"restoring {store}/{source}") as advance:
+    with output.progress(f"restoring {store}/{source}") as advance:
         is_side_copy = not api.is_configured_server(store, place)
         request = RestoreRequest(to, place, datetime.now(UTC), overwrite, backup_id, advance, is_side_copy)
         backups = api.backups_of(catalogue, store, source, settings.scratch_dir)
         done = replace(backups, timeline=timeline, cluster=cluster).restore(request)
-    table = out.record("restored", {"store": store, "result": done})
-    out.emit({"restored": store, "source": source, "to": to, "what": done}, as_json, table)
+    table = output.record("restored", {"store": store, "result": done})
+    output.emit({"restored": store, "source": source, "to": to, "what": done}, as_json, table)
 
 
 def _check_target(to: str) -> None:
@@ -318,7 +321,7 @@ def _update_catalogue_table(settings: Settings, catalogue: Catalogue) -> None:
     try:
         api.mirror(settings, catalogue)
     except (errors.TransientError, errors.PermanentError) as exc:
-        out.note(f"could not update the table tiering.backup in PostgreSQL: {exc}")
+        output.note(f"could not update the table tiering.backup in PostgreSQL: {exc}")
 
 
 def _due(
@@ -347,7 +350,7 @@ def _document_of(entry: CatalogueEntry) -> dict[str, object]:
     }  # fmt: skip
 
 
-def _entries_table(entries: list[CatalogueEntry], now: datetime) -> out.Table:
+def _entries_table(entries: list[CatalogueEntry], now: datetime) -> output.Table:
     heads = ["store", "source", "backup", "state", "size", "stored", "age", "parent", "problem"]
     rows = [
         (
@@ -357,12 +360,12 @@ def _entries_table(entries: list[CatalogueEntry], now: datetime) -> out.Table:
         )
         for entry in entries
     ]  # fmt: skip
-    return out.Table("backups", heads, rows, ["parent", "stored", "source", "size", "age"])
+    return output.Table("backups", heads, rows, ["parent", "stored", "source", "size", "age"])
 
 
-def _due_table(due: list[BackupDue]) -> out.Table:
+def _due_table(due: list[BackupDue]) -> output.Table:
     rows = [(item.store, item.kind, item.next_at, "MISSING" if item.is_overdue else "") for item in due]
-    return out.Table("schedule", ["store", "kind", "next", "previous"], rows)
+    return output.Table("schedule", ["store", "kind", "next", "previous"], rows)
 
 
 def _age(age: timedelta) -> str:
@@ -393,10 +396,10 @@ def stream_postgresql(
     """
     from tiering.backup.postgres.service import WalArchiveService
 
-    service = WalArchiveService(out.note, source, slot, name, full)
+    service = WalArchiveService(output.note, source, slot, name, full)
     _note_unarchived(StoreName.POSTGRESQL)
     document = run_in_foreground(service)
-    out.emit(document, as_json, out.record("streamed", document))
+    output.emit(document, as_json, output.record("streamed", document))
 
 
 @stream_app.command("mongodb")
@@ -413,10 +416,10 @@ def stream_mongodb(source: Source = None, full: FullOnGap = True, as_json: Json 
     """
     from tiering.backup.mongo.service import OplogArchiveService
 
-    service = OplogArchiveService(out.note, source, full)
+    service = OplogArchiveService(output.note, source, full)
     _note_unarchived(StoreName.MONGODB)
     document = run_in_foreground(service)
-    out.emit(document, as_json, out.record("archived", document))
+    output.emit(document, as_json, output.record("archived", document))
 
 
 def _note_unarchived(store: StoreName) -> None:
@@ -425,7 +428,7 @@ def _note_unarchived(store: StoreName) -> None:
 
     with suppress(errors.PolicyError):  # archiving needs no policy file
         if store not in api.strategy_of(load_settings()).archived:
-            out.note(f"backup_strategy.{store} has no `log: continuous`, so this archive is not checked for gaps")
+            output.note(f"backup_strategy.{store} has no `log: continuous`, so this archive is not checked for gaps")
 
 
 def wal_push(
@@ -444,7 +447,7 @@ def wal_push(
     from tiering.backup.postgres.wal.stream import push
 
     done = push(open_catalogue(), source, path)
-    out.emit({"file": path.name, "done": done}, as_json, out.record("", {"file": path.name, "result": done}))
+    output.emit({"file": path.name, "done": done}, as_json, output.record("", {"file": path.name, "result": done}))
 
 
 def wal_fetch(
@@ -467,6 +470,6 @@ def wal_fetch(
     try:
         is_delivered = fetch(open_catalogue(), source, name, path)
     except (errors.TieringError, OSError) as exc:
-        out.print_error(exc, False)
+        output.print_error(exc, False)
         sys.exit(ABORT_RECOVERY)
     sys.exit(0 if is_delivered else 1)

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Json
 from tiering.model.text import format_bytes
 
@@ -29,7 +29,7 @@ def init(as_json: Json = False) -> None:
     objects = backup_objects(load_recovery_settings())
     initialize(objects)
     document = {"location": objects.location("")}
-    out.emit(document, as_json, out.record("ready for backups", document))
+    output.emit(document, as_json, output.record("ready for backups", document))
 
 
 def copy(
@@ -51,11 +51,11 @@ def copy(
 
     settings = load_recovery_settings()
     source, target = backup_objects(settings), backup_objects(load_backup_location(to, settings))
-    with out.progress("copying objects") as advance:
+    with output.progress("copying objects") as advance:
         copied = location.copy(source, target, settings.scratch_dir, advance)
     places = {"from": source.location(""), "to": target.location("")}
     shown = {"objects": copied.objects, "size": format_bytes(copied.size_bytes), "already there": copied.present}
-    out.emit(places | out.plain(copied), as_json, out.record("copied", places | shown))
+    output.emit(places | output.plain(copied), as_json, output.record("copied", places | shown))
 
 
 def warn_about_location(env: Path, stack_dir: Path) -> None:
@@ -67,12 +67,12 @@ def warn_about_location(env: Path, stack_dir: Path) -> None:
 
     try:
         if not parse_strategy(read_policies(file := configured_policies(env)), str(file)).stores:
-            out.note(f"Nothing is backed up, because {file} has no `backup_strategy`.")
+            output.note(f"Nothing is backed up, because {file} has no `backup_strategy`.")
             return
         settings = load_recovery_settings(env)
         if settings.backup_dir:
             backup_objects(settings).require_bucket()
         if warning := shared_disk(settings, stack_dir):
-            out.note(f"Warning: {warning}. {MOVE_THEM}")
+            output.note(f"Warning: {warning}. {MOVE_THEM}")
     except errors.TieringError as exc:
-        out.note(f"Warning: no backup can be stored: {exc}")
+        output.note(f"Warning: no backup can be stored: {exc}")

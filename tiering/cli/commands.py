@@ -21,17 +21,17 @@ from typer.core import TyperGroup
 from typer.main import get_command
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.manual import resolve_citations
 
 SECTIONS = {
     "Set up and run": {
-        "up": "platform:up",
-        "down": "platform:down",
-        "status": "platform:status",
-        "systemd": "platform:systemd_unit",
-        "deploy": "platform:deploy",
-        "demo": "platform:demo",
+        "up": "startup:up",
+        "down": "startup:down",
+        "status": "startup:status",
+        "systemd": "startup:systemd_unit",
+        "deploy": "startup:deploy",
+        "demo": "startup:demo",
         "docs": "manual:docs",
         "init": "init:init",
         "install": "lifecycle.maintenance:install",
@@ -40,7 +40,7 @@ SECTIONS = {
         "schedules": "schedules:schedules_app",
         "stack": "embedded:stack_app",
         "servers": "embedded:servers_app",
-        "secrets": "platform:secrets_app",
+        "secrets": "startup:secrets_app",
     },
     "Load and query data": {
         "load": "ingest.load:load",
@@ -181,7 +181,7 @@ def _print_version(is_requested: bool) -> None:
     if is_requested:
         from importlib.metadata import version
 
-        out.print_text(f"tiering {version('tiering')}")
+        output.print_text(f"tiering {version('tiering')}")
         raise typer.Exit
 
 
@@ -205,16 +205,16 @@ def run(words: Sequence[str]) -> int:
     Raises:
         KeyboardInterrupt: the user interrupted the command.
     """
-    out.prepare_logging()
+    output.prepare_logging()
     as_json = "--json" in words
     try:
         return int(app(list(words), prog_name="tiering", standalone_mode=False) or 0)
     except errors.TieringError as exc:
-        out.print_error(exc, as_json)
-        return out.exit_code(exc)
+        output.print_error(exc, as_json)
+        return output.exit_code(exc)
     except BrokenPipeError:
         sys.stderr.close()  # the reader has closed the pipe
-        return out.FAILED
+        return output.FAILED
     except typer.Abort:
         raise KeyboardInterrupt from None
     except Exception as exc:
@@ -227,7 +227,7 @@ def _usage_code(exc: Exception, as_json: bool) -> int:
     if callable(show) and isinstance(code, int):
         show()
         if as_json:
-            out.emit({"error": {"type": type(exc).__name__, "message": str(exc)}}, True)
+            output.emit({"error": {"type": type(exc).__name__, "message": str(exc)}}, True)
         return code
     if "interrupt" in str(exc).lower():  # how DuckDB reports Ctrl-C
         raise KeyboardInterrupt from None

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.model import Unit
 from tiering.model.text import one_line
 from tiering.policy.instants import parse_instant
@@ -63,7 +63,7 @@ def parse_unit(stores: Stores, text: str) -> Unit:
         raise errors.BadArgument("read unit name", text, f"{parts[1]!r} is not a date", hint) from None
     bounds = unit_of(begin, dataset.unit)
     if bounds[0] != begin:
-        from tiering.lifecycle.survey import read_grid
+        from tiering.lifecycle.planning.survey import read_grid
 
         with suppress(errors.NotFound):  # without a ledger there are no other units
             for known in read_grid(stores, dataset).known:  # a user's partitions may begin at local midnight
@@ -88,7 +88,7 @@ def instant(text: str | None, option: str = "--at") -> datetime:
         raise typer.BadParameter(f"{text!r}: {exc.cause}. {exc.hint}", param_hint=option) from None
 
 
-def confirm_future(now: datetime, yes: bool, verb: str, preview: Callable[[], out.Table]) -> None:
+def confirm_future(now: datetime, yes: bool, verb: str, preview: Callable[[], output.Table]) -> None:
     """If a person at a terminal gave a future --at, show what the command would destroy, and ask. Scripts go on.
 
     Raises:
@@ -100,10 +100,10 @@ def confirm_future(now: datetime, yes: bool, verb: str, preview: Callable[[], ou
     if not table.rows:
         return
     with redirect_stdout(sys.stderr):  # stdout is for the result
-        out.emit(None, False, table)
-    out.note(f"--at {now:%Y-%m-%d %H:%M}Z is in the future. {verb} these now? [y/N]")
+        output.emit(None, False, table)
+    output.note(f"--at {now:%Y-%m-%d %H:%M}Z is in the future. {verb} these now? [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        out.exit_on_problems(["Cancelled; nothing was deleted."])
+        output.exit_on_problems(["Cancelled; nothing was deleted."])
 
 
 def run_in_foreground(service: Service) -> dict[str, object]:

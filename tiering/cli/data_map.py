@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.context import load_policies
 from tiering.model import Tier
 from tiering.model.text import format_bytes
@@ -22,10 +22,13 @@ def read_maps() -> list[DatasetMap] | None:
     """Collect the data map; or say why there is none, and return None."""
     try:
         settings = load_settings()
-        with out.progress("mapping"), open_stores(settings, load_policies(settings.policies), migrates=False) as stores:
+        with (
+            output.progress("mapping"),
+            open_stores(settings, load_policies(settings.policies), migrates=False) as stores,
+        ):
             return collect_maps(stores)
     except errors.TieringError as exc:
-        out.note(f"No data map: {exc}")
+        output.note(f"No data map: {exc}")
         return None
 
 
@@ -53,12 +56,12 @@ def print_maps(maps: list[DatasetMap]) -> None:
             sizes = [_size(one, tier) for tier in tiers]
             rows.append([one.dataset.name, first, one.text_strip(length), last, *sizes, count, held])
     heads = ["dataset", "from", "oldest to newest", "to", *tiers, "rows", "held"]
-    out.print_text("")
-    out.emit(None, False, out.Table("data map", heads, rows, optional=["rows", "to", "from"]))
+    output.print_text("")
+    output.emit(None, False, output.Table("data map", heads, rows, optional=["rows", "to", "from"]))
     if rows:
-        out.print_text("  ".join(f"{symbol} {kind}" for kind, symbol in SYMBOLS.items()))
+        output.print_text("  ".join(f"{symbol} {kind}" for kind, symbol in SYMBOLS.items()))
     for issue in in_data(maps):
-        out.note(f"{issue.title}: {issue.detail}. {issue.remedy}")
+        output.note(f"{issue.title}: {issue.detail}. {issue.remedy}")
 
 
 def _size(one: DatasetMap, tier: Tier) -> str:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Json, actor, instant
 from tiering.context import opened
 from tiering.deletion.plan import Deleted, span_of
@@ -50,20 +50,22 @@ def delete(
     """
     from tiering.deletion import api
     from tiering.deletion.condition import DeleteCondition
-    from tiering.lifecycle import marks
-    from tiering.lifecycle.survey import dataset_named
+    from tiering.lifecycle.integrity import marks
+    from tiering.lifecycle.planning.survey import dataset_named
 
     if not where.strip():
         raise typer.BadParameter("the condition is empty; to delete every row, write `true`", param_hint="--where")
     now = instant(at)
     with opened() as stores:
         condition = DeleteCondition(stores, dataset_named(stores, dataset), where, now)
-        with out.progress(f"search {dataset}"):
+        with output.progress(f"search {dataset}"):
             selection = api.select(stores, condition.dataset, condition.find)
         result = selection.summary()
         if rows_max is not None and result.row_count > rows_max and not dry_run:
-            out.emit(_document(result, dry_run=True), as_json, _units("would be deleted", result))
-            out.exit_on_problems([f"{plural(result.row_count, 'row')} is more than --max-rows; nothing was deleted."])
+            output.emit(_document(result, dry_run=True), as_json, _units("would be deleted", result))
+            output.exit_on_problems(
+                [f"{plural(result.row_count, 'row')} is more than --max-rows; nothing was deleted."]
+            )
         api.require_unprotected(stores, selection, now)
         if dry_run:
             marks.warn_if_diverged(stores)
@@ -71,20 +73,20 @@ def delete(
             return
         if result.row_count and not yes and sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
             _confirm(condition, selection)
-        with out.progress(f"delete from {dataset}", len(result.units)) as advance:
+        with output.progress(f"delete from {dataset}", len(result.units)) as advance:
             result = api.delete(stores, selection, now, actor(), reason, lambda unit: advance(1, unit))
-    out.emit(_document(result, dry_run=False), as_json, _units("deleted", result))
+    output.emit(_document(result, dry_run=False), as_json, _units("deleted", result))
     if result.undo_until:
-        out.note(
+        output.note(
             f"Until {result.undo_until:%Y-%m-%d %H:%M}Z, `tiering undo --delete {result.number}` brings them back."
         )
 
 
 def _document(result: Deleted, *, dry_run: bool) -> dict[str, object]:
-    return {"dry_run": dry_run, **out.plain(result)}
+    return {"dry_run": dry_run, **output.plain(result)}
 
 
-def _units(verb: str, result: Deleted) -> out.Table:
+def _units(verb: str, result: Deleted) -> output.Table:
     """Tabulate the counts. Of very many units, the first and the last are shown."""
     rows: list[tuple[object, ...]] = [(one.unit, one.tier, one.row_count) for one in result.units]
     if len(rows) > UNITS_SHOWN_MAX:
@@ -92,21 +94,21 @@ def _units(verb: str, result: Deleted) -> out.Table:
         others = result.units[half:-half]
         rows[half:-half] = [(plural(len(others), "more unit"), "", sum(one.row_count for one in others))]
     title = f"{verb} from {result.dataset}: {plural(result.row_count, 'row')} in {plural(len(result.units), 'unit')}"
-    return out.Table(title, ["unit", "tier", "rows"], rows)
+    return output.Table(title, ["unit", "tier", "rows"], rows)
 
 
 def _preview(condition: DeleteCondition, selection: SelectedRows, as_json: bool) -> None:
     result, first = selection.summary(), sorted(selection.keys)[:EXAMPLES]
     examples = condition.examples(EXAMPLES, span_of(first)).to_pylist() if first else []
-    tables = [out.Table("the first rows", list(examples[0]), [row.values() for row in examples])] if examples else []
+    tables = [output.Table("the first rows", list(examples[0]), [row.values() for row in examples])] if examples else []
     document = _document(result, dry_run=True) | {"examples": examples}
-    out.emit(document, as_json, _units("would be deleted", result), *tables)
+    output.emit(document, as_json, _units("would be deleted", result), *tables)
 
 
 def _confirm(condition: DeleteCondition, selection: SelectedRows) -> None:
     result = selection.summary()
     with redirect_stdout(sys.stderr):  # stdout is for the result
         _preview(condition, selection, False)
-    out.note(f"Delete {plural(result.row_count, 'row')} from {result.dataset}? [y/N]")
+    output.note(f"Delete {plural(result.row_count, 'row')} from {result.dataset}? [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        out.exit_on_problems(["Cancelled; nothing was deleted."])
+        output.exit_on_problems(["Cancelled; nothing was deleted."])

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.backup_location import warn_about_location
 from tiering.cli.common import Json
 from tiering.model.text import one_line, plural
@@ -176,7 +176,7 @@ def status(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
     from tiering.embedded import Stack
 
     if not _show(Stack(directory), as_json):
-        raise typer.Exit(out.FAILED)
+        raise typer.Exit(output.FAILED)
 
 
 def _start_regions(stack: Stack, env: Path, external: Collection[str], report: Report) -> None:
@@ -200,7 +200,7 @@ def show_progress(hidden: re.Pattern[str] = UNDER_WAY) -> Iterator[Report]:
     from tiering.embedded.install import NOTICE, PROGRESS
 
     if not sys.stderr.isatty():
-        yield lambda service, text: None if hidden.fullmatch(text) else out.note(f"{service}: {text}")
+        yield lambda service, text: None if hidden.fullmatch(text) else output.note(f"{service}: {text}")
         return
     from rich.console import Console
     from rich.text import Text
@@ -222,13 +222,13 @@ def show_progress(hidden: re.Pattern[str] = UNDER_WAY) -> Iterator[Report]:
 def _show(stack: Stack, as_json: bool) -> bool:
     """Print the servers; return whether all are up."""
     document, table = describe_servers(stack)
-    out.emit(document, as_json, table)
+    output.emit(document, as_json, table)
     return all(row["up"] for row in document["servers"])
 
 
-def describe_servers(stack: Stack, *, with_prefect: bool = False) -> tuple[dict[str, Any], out.Table]:
+def describe_servers(stack: Stack, *, with_prefect: bool = False) -> tuple[dict[str, Any], output.Table]:
     """Return the state of the servers as a JSON document and as a table; `with_prefect` lists all that `up` runs."""
-    from tiering.embedded.expected import read_status
+    from tiering.embedded.expected_processes import read_status
 
     every = [("", stack), *((f"{region.directory.name}/", region) for region in stack.regions())]
     rows = [
@@ -242,7 +242,7 @@ def describe_servers(stack: Stack, *, with_prefect: bool = False) -> tuple[dict[
         (row["server"], state, str(row["pid"] or ""), str(row["port"] or ""))
         for row, state in zip(rows, states, strict=True)
     ]
-    table = out.Table("", ["server", "state", "pid", "port"], shown)
+    table = output.Table("", ["server", "state", "pid", "port"], shown)
     return {"directory": stack.directory, "servers": rows}, table
 
 
@@ -294,10 +294,10 @@ def verify(
         found = installer.verify(report, repair)
     verdict = f"{len(found.damaged):,} {'repaired' if found.repaired else 'damaged'}"
     summary = f"{found.directory}: {plural(found.files, 'file')}, {verdict}"
-    out.emit_text(found, as_json, "\n".join([*found.damaged, summary]))
+    output.emit_text(found, as_json, "\n".join([*found.damaged, summary]))
     if found.damaged and not found.repaired:
-        out.note("HINT: Run `tiering servers verify --repair`.")
-        raise typer.Exit(out.DIFFERENCES)
+        output.note("HINT: Run `tiering servers verify --repair`.")
+        raise typer.Exit(output.DIFFERENCES)
 
 
 @servers_app.command()
@@ -332,6 +332,8 @@ def lock(
 def _show_lock(lock: PackageLock, key: str, path: Path, as_json: bool) -> None:
     rows = [{"name": one.name, "version": one.version, "license": one.license} for one in lock.servers]
     document = {key: path, "platform": lock.platform, "download_bytes": lock.size, "servers": rows}
-    out.emit(document, as_json, out.Table("", ["package", "version", "licence"], [[*row.values()] for row in rows]))
+    output.emit(
+        document, as_json, output.Table("", ["package", "version", "licence"], [[*row.values()] for row in rows])
+    )
     if not as_json:
-        out.print_text(str(path))
+        output.print_text(str(path))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Json, actor, instant
 from tiering.context import backup_days, opened
 from tiering.model.text import plural
@@ -17,7 +17,7 @@ from tiering.model.text import plural
 if TYPE_CHECKING:
     from tiering.erasure.api import ErasurePlan
     from tiering.erasure.plan import DataSubject, ErasureObstacle
-    from tiering.erasure.proof import ErasureProof
+    from tiering.erasure.verification import ErasureProof
     from tiering.stores.opening import Stores
 
 User = Annotated[str, typer.Option("--user", help="The person's ID exactly as stored, or `-` to read it from stdin.")]
@@ -81,27 +81,27 @@ def _erase(stores: Stores, person: DataSubject, reason: str, now: datetime, exce
             backup_days=backup_days(Path(stores.policies.file)),
         )
     except ErasureRefused as exc:
-        out.emit({"refused": True, "obstacles": exc.obstacles, "hint": exc.hint}, as_json, _obstacles(exc.obstacles))
-        out.note(exc.hint)
-        raise typer.Exit(out.FAILED) from exc
-    out.emit_text(certificate, as_json, f"{certificate['text']}\nCertificate: {certificate['object']}", wrap=True)
+        output.emit({"refused": True, "obstacles": exc.obstacles, "hint": exc.hint}, as_json, _obstacles(exc.obstacles))
+        output.note(exc.hint)
+        raise typer.Exit(output.FAILED) from exc
+    output.emit_text(certificate, as_json, f"{certificate['text']}\nCertificate: {certificate['object']}", wrap=True)
     if not certificate["complete"]:
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)
 
 
 def _show_plan(plan: ErasurePlan, as_json: bool) -> None:
     rows = [(f.store, f.place, f.dataset, f.row_count) for f in plan.found]
-    table = out.Table("data of this person", ["store", "place", "dataset", "rows"], rows)
+    table = output.Table("data of this person", ["store", "place", "dataset", "rows"], rows)
     places = [{"store": f.store, "place": f.place, "dataset": f.dataset, "rows": f.row_count} for f in plan.found]
     document = {"dry_run": True, "places": places, "obstacles": plan.obstacles}
-    out.emit(document, as_json, table, _obstacles(plan.obstacles))
+    output.emit(document, as_json, table, _obstacles(plan.obstacles))
     if plan.obstacles:
-        raise typer.Exit(out.FAILED)
+        raise typer.Exit(output.FAILED)
 
 
-def _obstacles(obstacles: tuple[ErasureObstacle, ...]) -> out.Table:
+def _obstacles(obstacles: tuple[ErasureObstacle, ...]) -> output.Table:
     rows = [(o.dataset, o.begin, o.place, o.row_count, o.reason, o.until or "when it is lifted") for o in obstacles]
-    return out.Table("holds and locks", ["dataset", "unit", "place", "rows", "reason", "erasable from"], rows)
+    return output.Table("holds and locks", ["dataset", "unit", "place", "rows", "reason", "erasable from"], rows)
 
 
 def _show_proof(proof: ErasureProof, as_json: bool) -> None:
@@ -112,6 +112,6 @@ def _show_proof(proof: ErasureProof, as_json: bool) -> None:
         "key": proof.keys,
     }
     title = f"scanned {', '.join(plural(count, noun) for noun, count in scanned.items())}; traces"
-    out.emit(proof, as_json, out.Table(title, ["place", "found"], [(hit.place, hit.text) for hit in proof.hits]))
+    output.emit(proof, as_json, output.Table(title, ["place", "found"], [(hit.place, hit.text) for hit in proof.hits]))
     if proof.hits:
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Json, instant, run_in_foreground
 from tiering.model.text import plural
 
@@ -33,8 +33,8 @@ def serve(
     if context.invoked_subcommand is None:
         from tiering.gateway.service import Gateway
 
-        document = run_in_foreground(Gateway(out.note, listen))
-        out.emit(document, as_json, out.record("", document))
+        document = run_in_foreground(Gateway(output.note, listen))
+        output.emit(document, as_json, output.record("", document))
 
 
 @app.command()
@@ -52,11 +52,11 @@ def trim(collections: Collections = None, at: At = None, as_json: Json = False) 
     from tiering.settings import load_settings
 
     now = instant(at)
-    with opened() as stores, out.progress("trimming") as advance:
+    with opened() as stores, output.progress("trimming") as advance:
         results = api.trim(stores, load_settings(), collections or (), now, advance)
-    table = out.Table("", ["collection", "trimmed", "postponed"], [astuple(one)[:3] for one in results])
-    out.emit({"collections": results}, as_json, table)
-    out.exit_on_problems([f"{one.collection} cannot be trimmed: {one.problem}." for one in results if one.problem])
+    table = output.Table("", ["collection", "trimmed", "postponed"], [astuple(one)[:3] for one in results])
+    output.emit({"collections": results}, as_json, table)
+    output.exit_on_problems([f"{one.collection} cannot be trimmed: {one.problem}." for one in results if one.problem])
 
 
 @app.command()
@@ -78,10 +78,10 @@ def recall(
     from tiering.gateway import api
     from tiering.settings import load_settings
 
-    with opened() as stores, out.progress("recalling") as advance:
+    with opened() as stores, output.progress("recalling") as advance:
         results = api.recall_all(stores, load_settings(), collections or (), advance, may_lose=accept_loss)
-    table = out.Table("", ["collection", "recalled", "given up"], [astuple(one) for one in results])
-    out.emit({"collections": results}, as_json, table)
+    table = output.Table("", ["collection", "recalled", "given up"], [astuple(one) for one in results])
+    output.emit({"collections": results}, as_json, table)
 
 
 @app.command()
@@ -99,11 +99,15 @@ def status(as_json: Json = False) -> None:
 
     with closing(UpstreamServer(load_settings().platform_url, "tiering status")) as server:
         found = read_status(server)
-    gateway = out.record("gateway", {"running": found.running, "connections": found.connections, **found.counts})
+    gateway = output.record("gateway", {"running": found.running, "connections": found.connections, **found.counts})
     heads = ["collection", "in MongoDB", "trimmed", "recalled", "trimmed daily"]
-    out.emit(found, as_json, gateway, out.Table("documents", heads, [astuple(one) for one in found.collections]))
+    output.emit(found, as_json, gateway, output.Table("documents", heads, [astuple(one) for one in found.collections]))
     if found.direct_clients:
-        out.note(f"Clients at {', '.join(found.direct_clients)} bypass the gateway, and do not see trimmed documents.")
+        output.note(
+            f"Clients at {', '.join(found.direct_clients)} bypass the gateway, and do not see trimmed documents."
+        )
     if found.unreachable:
-        out.note(f"No gateway is running to recall {plural(found.unreachable, 'document')}. Start `tiering gateway`.")
-        raise typer.Exit(out.DIFFERENCES)
+        output.note(
+            f"No gateway is running to recall {plural(found.unreachable, 'document')}. Start `tiering gateway`."
+        )
+        raise typer.Exit(output.DIFFERENCES)

@@ -9,7 +9,7 @@ from zoneinfo import available_timezones
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Json, instant
 from tiering.context import load_policies
 from tiering.launch import PROJECT
@@ -58,19 +58,19 @@ def init(
     if file.exists() and not force:
         raise errors.BadArgument("write", str(file), "it exists", "Name another file with --out, or add --force.")
     postgres, mongo = _urls()
-    with out.progress("inspect") as advance:
+    with output.progress("inspect") as advance:
         found = inspect(postgres, mongo, names or (), int(megabytes_min * 1e6), zone, lambda *one: advance(1, *one))
     prices = load_policies(Path(PROJECT, "deployments/policies.yaml")).prices
     sources = [_document(one, estimate(one, age, now, prices)) for one in found]
     if found:
         _write(file, draft(found, age, now, prices))
     document = {"file": str(file) if found else None, "currency": prices.currency, "sources": sources}
-    out.emit(document, as_json, *(_tables(sources, after, prices.currency) if found else ()))
+    output.emit(document, as_json, *(_tables(sources, after, prices.currency) if found else ()))
     if not found:
-        out.note(f"No table or collection has {megabytes_min:g} MB. Name one, or lower --min-mb.")
+        output.note(f"No table or collection has {megabytes_min:g} MB. Name one, or lower --min-mb.")
         return
     ready = plural(sum(len(one.family) for one in found if one.is_ready), "dataset")
-    out.note(f"Wrote {file} with {ready}. Review it, name it in TIERING_POLICIES, and run `tiering install`.")
+    output.note(f"Wrote {file} with {ready}. Review it, name it in TIERING_POLICIES, and run `tiering install`.")
 
 
 def _urls() -> list[SecretStr | None]:
@@ -93,7 +93,9 @@ def _write(file: Path, text: str) -> None:
 
 
 def _document(one: TieringCandidate, saving: SavingEstimate) -> dict[str, Any]:
-    findings = [{"source": member.name, **out.plain(finding)} for member in one.family for finding in member.findings]
+    findings = [
+        {"source": member.name, **output.plain(finding)} for member in one.family for finding in member.findings
+    ]
     return {
         "kind": one.kind,
         "name": one.name,
@@ -102,13 +104,13 @@ def _document(one: TieringCandidate, saving: SavingEstimate) -> dict[str, Any]:
         "time_column": one.entry.get("time_column"),
         "rows": one.row_count,
         "size_bytes": sum(member.size_bytes for member in one.family),
-        **out.plain(saving),
+        **output.plain(saving),
         "is_ready": one.is_ready,
         "findings": sorted(findings, key=lambda finding: not finding["is_blocking"]),
     }
 
 
-def _tables(sources: list[dict[str, Any]], after: str, currency: str) -> list[out.Table]:
+def _tables(sources: list[dict[str, Any]], after: str, currency: str) -> list[output.Table]:
     sizes, savings, findings = [], [], []
     for one in sources:
         name = " + ".join([one["name"], *one["children"]])
@@ -121,7 +123,7 @@ def _tables(sources: list[dict[str, Any]], after: str, currency: str) -> list[ou
     ages = [f"over {age}" for age in sources[0]["older_bytes"]]
     saved = ["source", "ready", "leaves", "in the lake", f"{currency} a month"]
     return [
-        out.Table("size by age", ["source", "time", "rows", "size", *ages], sizes, optional=ages[:2]),
-        out.Table(f"estimated saving if rows go to the lake after {after}", saved, savings),
-        out.Table("what stands in the way or will change", ["source", "blocks", "finding"], findings),
+        output.Table("size by age", ["source", "time", "rows", "size", *ages], sizes, optional=ages[:2]),
+        output.Table(f"estimated saving if rows go to the lake after {after}", saved, savings),
+        output.Table("what stands in the way or will change", ["source", "blocks", "finding"], findings),
     ]

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from tiering import errors, manual
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Json
 
 
@@ -27,7 +27,7 @@ def docs(
     if not page:
         titles = {name: _title_of(file.read_text(encoding="utf-8")) for name, file in pages.items()}
         listed = [{"page": name, "title": title} for name, title in titles.items()]
-        out.emit({"pages": listed}, as_json, out.Table("", ["page", "title"], titles.items()))
+        output.emit({"pages": listed}, as_json, output.Table("", ["page", "title"], titles.items()))
         return
     path, _, anchor = page.partition("#")
     wanted = path.lstrip("./").removeprefix("docs/").removesuffix(".md")
@@ -38,7 +38,7 @@ def docs(
     text = pages[names[0]].read_text(encoding="utf-8").rstrip()
     if anchor and not (text := manual.find_section(text, anchor.lower())):
         raise errors.BadArgument("show", page, "no such section", f"`tiering docs {names[0]}` prints the whole page.")
-    out.emit_text({"page": names[0], "text": text}, as_json, text)
+    output.emit_text({"page": names[0], "text": text}, as_json, text)
 
 
 def _title_of(text: str) -> str:

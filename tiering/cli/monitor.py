@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Json, actor, run_in_foreground
 from tiering.cli.embedded import DEFAULT_DIRECTORY, Directory
 from tiering.model.text import plural
@@ -34,7 +34,7 @@ def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
     from tiering.monitor.plan.doctor import DoctorVerdict
     from tiering.settings import load_settings
 
-    with out.progress("checking") as advance:
+    with output.progress("checking") as advance:
         remarks = list(examine_prefect(directory))
         if not any(one.topic == SECRETS and one.verdict is DoctorVerdict.PROBLEM for one in remarks):
             settings = load_settings()
@@ -44,10 +44,10 @@ def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
     problems = [remark for remark in remarks if remark.verdict is DoctorVerdict.PROBLEM]
     rows = [(one.server, one.topic, one.verdict, one.text, one.remedy) for one in remarks]
     heads = ["server", "check", "verdict", "finding", "remedy"]
-    out.emit({"remarks": remarks, "problems": len(problems)}, as_json, out.Table("", heads, rows, ["check"]))
+    output.emit({"remarks": remarks, "problems": len(problems)}, as_json, output.Table("", heads, rows, ["check"]))
     if problems:
-        out.note(f"Found {plural(len(problems), 'problem')}.")
-        raise typer.Exit(out.DIFFERENCES)
+        output.note(f"Found {plural(len(problems), 'problem')}.")
+        raise typer.Exit(output.DIFFERENCES)
 
 
 def monitor(
@@ -67,9 +67,9 @@ def monitor(
     """
     from tiering.monitor.api import Monitor
 
-    service = Monitor(out.note, listen, alerts, seconds=math.inf if seconds is None else seconds)
+    service = Monitor(output.note, listen, alerts, seconds=math.inf if seconds is None else seconds)
     document = run_in_foreground(service)
-    out.emit(document, as_json, out.Table("firing alerts", ["alert", "subject"], document["ringing"]))  # type: ignore[arg-type]
+    output.emit(document, as_json, output.Table("firing alerts", ["alert", "subject"], document["ringing"]))  # type: ignore[arg-type]
 
 
 def health(as_json: Json = False) -> None:
@@ -102,23 +102,23 @@ def health(as_json: Json = False) -> None:
             value, alert = state.values[series], beyond.get((metric.name, series.of), "")
             rows.append({"number": metric.name, "of": series.of, "value": value, "unit": metric.unit, "alert": alert})
             cells.append((metric.name, series.of, shown(metric, value), alert))
-    tables = [out.Table("", ["metric", "subject", "value", "alert"], cells)]
+    tables = [output.Table("", ["metric", "subject", "value", "alert"], cells)]
     if problems:
-        tables.append(out.Table("no data", ["store", "reason"], problems.items()))
+        tables.append(output.Table("no data", ["store", "reason"], problems.items()))
     metrics = {
         metric.name: {row["of"]: row["value"] for row in rows if row["number"] == metric.name} or None
         for metric in METRICS
     }
     document = {"numbers": rows, "metrics": metrics, "silent": problems, "missing_rights": state.missing_rights}
-    out.emit(document, as_json, *tables)
+    output.emit(document, as_json, *tables)
     if not as_json and (unknown := [name for name, found in metrics.items() if not found and name != "silence"]):
-        out.note(f"No data for: {', '.join(unknown)}.")
+        output.note(f"No data for: {', '.join(unknown)}.")
     for right in state.missing_rights:
-        out.note(f"{right}. {right.remedy}")
+        output.note(f"{right}. {right.remedy}")
     for name in sorted(set(beyond.values())):
-        out.note(f"{name}: {BY_NAME[name].text} {BY_NAME[name].remedy}")
+        output.note(f"{name}: {BY_NAME[name].text} {BY_NAME[name].remedy}")
     if beyond or problems:
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)
 
 
 @alerts_app.command("list")
@@ -143,7 +143,9 @@ def list_alerts(as_json: Json = False) -> None:
         rows.append((alert.name, str(alert.severity), when + lasts, until, reason))
     names = ["alert", "severity", "rings_when", "silent_until", "reason"]
     document = {"alerts": [dict(zip(names, row, strict=True)) for row in rows]}
-    out.emit(document, as_json, out.Table("", ["alert", "severity", "fires when", "silenced until", "reason"], rows))
+    output.emit(
+        document, as_json, output.Table("", ["alert", "severity", "fires when", "silenced until", "reason"], rows)
+    )
 
 
 @alerts_app.command("silence")
@@ -172,7 +174,9 @@ def silence_alert(
         raise errors.BadArgument("silence", name, "no such alert", f"Known alerts: {', '.join(BY_NAME)}.")
     until = add(datetime.now(UTC), parse_span(lasts))
     silence(Postgres(load_settings().warm_pg_url, "silences"), name, until, reason, actor())
-    out.emit({"alert": name, "silent_until": until}, as_json, out.record("", {"alert": name, "silenced_until": until}))
+    output.emit(
+        {"alert": name, "silent_until": until}, as_json, output.record("", {"alert": name, "silenced_until": until})
+    )
 
 
 @alerts_app.command("test")
@@ -194,9 +198,9 @@ def send_test(as_json: Json = False) -> None:
     text = "This is a test. Storage tiering alerts will be sent to this channel."
     deliveries = send(urls, Notice("tiering: a test", text, is_good=True))
     rows = [(one.channel, one.problem or "sent") for one in deliveries]
-    out.emit({"deliveries": deliveries}, as_json, out.Table("", ["channel", "result"], rows))
+    output.emit({"deliveries": deliveries}, as_json, output.Table("", ["channel", "result"], rows))
     if any(one.problem for one in deliveries):
-        raise typer.Exit(out.FAILED)
+        raise typer.Exit(output.FAILED)
 
 
 @alerts_app.command("rules")
@@ -211,7 +215,7 @@ def write_rules(as_json: Json = False) -> None:
     from tiering.monitor.plan.rules import write_rules
 
     text = write_rules()
-    out.emit_text({"rules": text}, as_json, text.rstrip())
+    output.emit_text({"rules": text}, as_json, text.rstrip())
 
 
 @alerts_app.command("dashboard")
@@ -224,4 +228,4 @@ def write_dashboard(as_json: Json = False) -> None:
     from tiering.monitor.plan.dashboard import write_dashboard
 
     text = write_dashboard()
-    out.emit_text({"dashboard": text}, as_json, text.rstrip())
+    output.emit_text({"dashboard": text}, as_json, text.rstrip())

@@ -8,8 +8,7 @@ from typing import Annotated
 
 import typer
 
-from tiering.cli import gateway
-from tiering.cli import output as out
+from tiering.cli import gateway, output
 from tiering.cli.common import At, Json, actor, instant
 from tiering.context import opened
 from tiering.model import Dataset
@@ -44,8 +43,8 @@ def untier(
         tiering untier market_bars --resume-tiering
     """
     from tiering.gateway.api import windows_of
-    from tiering.lifecycle.survey import dataset_named
-    from tiering.onboarding import untier as ops
+    from tiering.lifecycle.planning.survey import dataset_named
+    from tiering.onboarding import untier
     from tiering.settings import load_settings
 
     if resume and dry_run:
@@ -61,24 +60,26 @@ def untier(
         chosen = dataset_named(stores, dataset)
         bounds = _bound(chosen, begin, "--from"), _bound(chosen, end, "--to")
         if resume:
-            ranges = ops.resume_tiering(stores, chosen, *bounds, actor())
+            ranges = untier.resume_tiering(stores, chosen, *bounds, actor())
             kept = [[None if one.year in (1, 9999) else one for one in pair] for pair in ranges]
-            out.emit({"kept": kept}, as_json, out.Table("still kept hot", ["from", "to"], kept))
+            output.emit({"kept": kept}, as_json, output.Table("still kept hot", ["from", "to"], kept))
             return
         if dry_run:
-            units = ops.list_away(stores, chosen, *bounds)
+            units = untier.list_away(stores, chosen, *bounds)
         else:
-            with out.progress(f"untier {dataset}") as advance:
-                units = ops.untier(stores, chosen, *bounds, now, actor(), lambda unit, total: advance(1, unit, total))
+            with output.progress(f"untier {dataset}") as advance:
+                units = untier.untier(
+                    stores, chosen, *bounds, now, actor(), lambda unit, total: advance(1, unit, total)
+                )
     rows = [{"unit": one.unit.name, "from": one.tier, "rows": one.row_count, "problem": one.problem} for one in units]
     back = [one for one in units if not one.problem]
     total = f"{plural(sum(one.row_count for one in back), 'row')} in {plural(len(back), 'unit')}"
     title = f"{'would come back' if dry_run else 'brought back'}{f': {total}' if back else ''}"
-    table = out.Table(title, ["unit", "from", "rows"], [(one.unit.name, one.tier, one.row_count) for one in back])
-    out.emit({"dry_run": dry_run, "units": rows}, as_json, table)
+    table = output.Table(title, ["unit", "from", "rows"], [(one.unit.name, one.tier, one.row_count) for one in back])
+    output.emit({"dry_run": dry_run, "units": rows}, as_json, table)
     if not dry_run:
-        out.note(f"The range stays hot until `tiering untier {dataset} --resume-tiering`.")
-    out.exit_on_problems([f"{one.unit.name} is not back: {one.problem}" for one in units if one.problem])
+        output.note(f"The range stays hot until `tiering untier {dataset} --resume-tiering`.")
+    output.exit_on_problems([f"{one.unit.name} is not back: {one.problem}" for one in units if one.problem])
 
 
 def _bound(dataset: Dataset, text: str | None, option: str) -> datetime | None:

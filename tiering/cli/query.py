@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Json, instant
 from tiering.context import opened
 from tiering.model.text import plural
@@ -55,7 +55,7 @@ def query(
     form = _format(out_file, raw, bom, as_json)
     text = sys.stdin.read() if statement == "-" else statement
     warnings: list[str] = []
-    with opened() as stores, out.progress("reading") as advance:
+    with opened() as stores, output.progress("reading") as advance:
         result = api.query(
             stores,
             text,
@@ -72,7 +72,7 @@ def query(
     else:
         _print(result, limit, as_json, extra)
     for warning in warnings:
-        out.note(f"Warning: {warning}")
+        output.note(f"Warning: {warning}")
 
 
 def _format(path: Path | None, raw: bool, bom: bool, as_json: bool) -> ExportFormat | None:
@@ -97,9 +97,9 @@ def _export(result: pa.Table, path: Path, form: ExportFormat, as_json: bool, ext
         guarded = files.write(result, path, form)
         written = {"file": str(path), "row_count": result.num_rows}
         document = written | {"format": form.name, "guarded_cells": guarded} | extra
-        out.emit(document, as_json, out.record("written", written))
+        output.emit(document, as_json, output.record("written", written))
     if guarded:
-        out.note(
+        output.note(
             f"Guarded {plural(guarded, 'cell')} with a leading apostrophe, because a spreadsheet would run such text "
             "as a formula. Use --raw for a file that a program or `tiering load` will read."
         )
@@ -111,7 +111,7 @@ def _print(result: pa.Table, limit: int, as_json: bool, extra: dict[str, Any]) -
     names = result.column_names
     if as_json:
         rows = list(zip(*map(python_values, result.columns), strict=True))
-        out.emit({"columns": names, "rows": rows, "row_count": result.num_rows} | extra, as_json)
+        output.emit({"columns": names, "rows": rows, "row_count": result.num_rows} | extra, as_json)
         return
     first = result.slice(0, limit)
     # A table rounds floats and times, which suits reports but not the user's data.
@@ -119,7 +119,7 @@ def _print(result: pa.Table, limit: int, as_json: bool, extra: dict[str, Any]) -
         [value if value is None or isinstance(value, int) else exact_text(value) for value in row]
         for row in zip(*map(readable_values, first.columns), strict=True)
     ]
-    out.emit(None, False, out.Table("", names, cells, keep_empty=True))
+    output.emit(None, False, output.Table("", names, cells, keep_empty=True))
     if first.num_rows < result.num_rows:
         total = plural(result.num_rows, "row")
-        out.note(f"Showing {first.num_rows:,} of {total}. Use --limit, --json or --out for more.")
+        output.note(f"Showing {first.num_rows:,} of {total}. Use --limit, --json or --out for more.")

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Cluster, Json, actor, instant
 from tiering.cli.embedded import DEFAULT_DIRECTORY, IN_TABLE, Directory, show_progress
-from tiering.cli.platform import addresses, start_platform
 from tiering.cli.reconcile import reconciled_tables
+from tiering.cli.startup import addresses, start_platform
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -57,19 +57,19 @@ def rebuild(
     notes = plan.notes if dry_run else plan.notes + done.warnings
     document: dict[str, object] = {"to": plan.target or "latest", "dry_run": dry_run, "notes": notes}
     for note in notes:
-        out.note(f"NOTE: {note}")
+        output.note(f"NOTE: {note}")
     if dry_run:
-        out.emit(document | {"stores": _rows(plan, {})}, as_json, _table("would restore", plan))
+        output.emit(document | {"stores": _rows(plan, {})}, as_json, _table("would restore", plan))
         return
     document |= {"stores": _rows(plan, done.details), "reconciled": done.reconciled, "backups": done.backups}
     document |= {"lost_rows": done.reconciled.lost_rows, "problems": done.problems, "is_started": start}
-    out.emit(document, as_json, _table("restored", plan), *reconciled_tables(done.reconciled))
-    out.note(f"Reconciled: {done.reconciled.summary}.")
-    out.note(f"Took {plural(len(done.backups), 'new backup')}. The URLs and passwords are in .env.")
-    out.note(addresses(directory) if start else "Nothing is archived or scheduled until you run `tiering up`.")
-    out.exit_on_problems([f"{problem} Then run `tiering rebuild` again." for problem in done.problems])
+    output.emit(document, as_json, _table("restored", plan), *reconciled_tables(done.reconciled))
+    output.note(f"Reconciled: {done.reconciled.summary}.")
+    output.note(f"Took {plural(len(done.backups), 'new backup')}. The URLs and passwords are in .env.")
+    output.note(addresses(directory) if start else "Nothing is archived or scheduled until you run `tiering up`.")
+    output.exit_on_problems([f"{problem} Then run `tiering rebuild` again." for problem in done.problems])
     if done.reconciled.lost_rows:
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)
 
 
 def _rows(plan: RebuildPlan, details: Mapping[str, str]) -> list[dict[str, object]]:
@@ -80,8 +80,8 @@ def _rows(plan: RebuildPlan, details: Mapping[str, str]) -> list[dict[str, objec
     ]
 
 
-def _table(title: str, plan: RebuildPlan) -> out.Table:
+def _table(title: str, plan: RebuildPlan) -> output.Table:
     from tiering.recovery.rebuild.plan import as_text
 
     rows = [(step.name, as_text(step.at), step.destination) for step in plan.steps]
-    return out.Table(title, ["store", "as of", "destination"], rows)
+    return output.Table(title, ["store", "as of", "destination"], rows)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Json, actor, instant
 from tiering.context import opened
 
@@ -34,11 +34,11 @@ def reconcile(
         tiering reconcile
     """
     from tiering.erasure.api import reapply
-    from tiering.recovery import reconcile as ops
+    from tiering.recovery import reconcile
 
     now = instant(at)
-    with opened() as stores, out.progress("reconciling") as advance:
-        done = ops.reconcile(
+    with opened() as stores, output.progress("reconciling") as advance:
+        done = reconcile.reconcile(
             stores,
             now,
             actor(),
@@ -48,18 +48,22 @@ def reconcile(
             progress=lambda subject, _, total: advance(1, subject, total),
         )
     for text in done.divergences:
-        out.note(text)
-    out.emit({"dry_run": dry_run, **asdict(done)}, as_json, *reconciled_tables(done, dry_run=dry_run))
-    out.note(f"{'dry run' if dry_run else 'reconciled'}: {done.summary}")
+        output.note(text)
+    output.emit({"dry_run": dry_run, **asdict(done)}, as_json, *reconciled_tables(done, dry_run=dry_run))
+    output.note(f"{'dry run' if dry_run else 'reconciled'}: {done.summary}")
     if done.losses:
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)
 
 
-def reconciled_tables(done: Reconciled, *, dry_run: bool = False) -> list[out.Table]:
+def reconciled_tables(done: Reconciled, *, dry_run: bool = False) -> list[output.Table]:
     """Build the tables of a reconciliation's repairs and losses; none if it has neither."""
     repairs = [(one.unit or one.dataset, one.text) for one in done.repairs]
     losses = [(loss.unit or loss.dataset, loss.row_count, loss.text) for loss in done.losses]
     return [
-        *([out.Table("repairs to make" if dry_run else "repairs", ["subject", "repair"], repairs)] if repairs else []),
-        *([out.Table("lost", ["subject", "rows", "cause"], losses)] if losses else []),
+        *(
+            [output.Table("repairs to make" if dry_run else "repairs", ["subject", "repair"], repairs)]
+            if repairs
+            else []
+        ),
+        *([output.Table("lost", ["subject", "rows", "cause"], losses)] if losses else []),
     ]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Cluster, Json, actor, instant, run_in_foreground
 from tiering.cli.reconcile import reconciled_tables
 from tiering.model.incident import Incident
@@ -57,7 +57,7 @@ def drill(
     from tiering.recovery.plan import report as drill_report
 
     now = instant(at or None)
-    with out.progress("drilling a failover" if regions else f"drilling tier {tier}: {incident}") as advance:
+    with output.progress("drilling a failover" if regions else f"drilling tier {tier}: {incident}") as advance:
         seed = now.toordinal() if seed is None else seed
         report = _drill_regions(now) if regions else api.drill(tier, incident, seed, now, check)
         advance(1, "done", 1)
@@ -65,15 +65,15 @@ def drill(
     title, body = drill_report.title_of(report), drill_report.summary_of(report)
     notices = api.send_notice(Notice(title, body, report.passed))
     document = drill_report.document_of(report) | {"evidence": kept, "told": notices}
-    out.emit(document, as_json, *_tables(report, title))
+    output.emit(document, as_json, *_tables(report, title))
     for notice in notices:
         if notice.problem:
-            out.note(f"could not notify {notice.channel}: {notice.problem}")
-    out.note(f"{title}. Evidence: {kept}")
+            output.note(f"could not notify {notice.channel}: {notice.problem}")
+    output.note(f"{title}. Evidence: {kept}")
     if not report.passed:
         for action in drill_report.actions_of(report):
-            out.note(f"next: {action}")
-        raise typer.Exit(out.FAILED)
+            output.note(f"next: {action}")
+        raise typer.Exit(output.FAILED)
 
 
 def _drill_regions(now: datetime) -> DrillReport:
@@ -86,21 +86,21 @@ def _drill_regions(now: datetime) -> DrillReport:
     raise errors.SettingsError("drill", "a failover", "there is only one region", hint)
 
 
-def _tables(report: DrillReport, title: str) -> list[out.Table]:
+def _tables(report: DrillReport, title: str) -> list[output.Table]:
     measured = []
     for result in report.measured:
         times = (result.rto, result.rto_objective, result.rpo, result.rpo_objective)
         seconds = (None if time is None else time.total_seconds() for time in times)
         measured.append((str(result.component), "met" if result.is_met else "MISSED", *seconds))
     heads = ["component", "result", "RTO (s)", "RTO objective", "RPO (s)", "RPO objective"]
-    tables = [out.Table(title, heads, measured, keep_empty=True)]
+    tables = [output.Table(title, heads, measured, keep_empty=True)]
     phases = [(phase.name, phase.subject, phase.seconds) for phase in report.phases]
-    tables.append(out.Table("phases", ["phase", "subject", "seconds"], phases))
+    tables.append(output.Table("phases", ["phase", "subject", "seconds"], phases))
     points = [(point.pick, f"{point.at:%Y-%m-%dT%H:%M:%SZ}") for point in report.points]
-    tables += [out.Table("recovery points", ["point", "time"], points)] if points else []
+    tables += [output.Table("recovery points", ["point", "time"], points)] if points else []
     if report.defects:
         rows = [(defect.code, defect.subject, defect.text) for defect in report.defects]
-        tables.append(out.Table("defects", ["code", "subject", "detail"], rows))
+        tables.append(output.Table("defects", ["code", "subject", "detail"], rows))
     return tables
 
 
@@ -135,21 +135,21 @@ def recover(
 
     places = dict(item.partition("=")[::2] for item in into)
     plan = api.plan_recovery(to, places, timeline, cluster)
-    out.note(plan.markdown)
+    output.note(plan.markdown)
     if plan.needs_approval and (not approve or not plan.is_confirmed_by(confirm)):
         cause = "a destination has data and overwriting it was not approved"
         raise errors.HeldError("recover", plan.moment, cause, f"Add --approve NAME --confirm {plan.phrase!r}.")
     outcome = api.run_recovery(places, plan, approve, actor(), reapply)
     done = outcome.recovered
     rows = [(str(result.store), result.place, result.is_good, result.text) for result in done]
-    table = out.Table("recovered", ["store", "destination", "ok", "detail"], rows)
-    out.emit(outcome, as_json, table, *(reconciled_tables(outcome.reconciled) if outcome.reconciled else ()))
+    table = output.Table("recovered", ["store", "destination", "ok", "detail"], rows)
+    output.emit(outcome, as_json, table, *(reconciled_tables(outcome.reconciled) if outcome.reconciled else ()))
     for remark in outcome.remarks:
-        out.note(remark)
+        output.note(remark)
     if not all(result.is_good for result in done):
-        raise typer.Exit(out.FAILED)
+        raise typer.Exit(output.FAILED)
     if outcome.reconciled and outcome.reconciled.losses:
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)
 
 
 @evidence_app.command("verify")
@@ -175,11 +175,11 @@ def verify_evidence(
     except OSError as exc:
         raise typer.BadParameter(f"{file}: {exc.strerror}") from exc
     except errors.CorruptCopy as exc:
-        out.print_error(exc, as_json)
-        raise typer.Exit(out.DIFFERENCES) from exc
+        output.print_error(exc, as_json)
+        raise typer.Exit(output.DIFFERENCES) from exc
     rows = [(document["drill_id"], document["passed"], ", ".join(document["failed_by"]))]
-    table = out.Table("signature is valid", ["drill", "passed", "failures"], rows)
-    out.emit({"verified": True, "document": document}, as_json, table)
+    table = output.Table("signature is valid", ["drill", "passed", "failures"], rows)
+    output.emit({"verified": True, "document": document}, as_json, table)
 
 
 @evidence_app.command("list")
@@ -195,7 +195,7 @@ def list_evidence(as_json: Json = False) -> None:
 
     rows = [(key, document["passed"], ", ".join(document["failed_by"])) for key, document in api.history()]
     document = [dict(zip(("record", "passed", "failed_by"), row, strict=True)) for row in rows]
-    out.emit({"evidence": document}, as_json, out.Table("evidence", ["report", "passed", "failures"], rows))
+    output.emit({"evidence": document}, as_json, output.Table("evidence", ["report", "passed", "failures"], rows))
 
 
 @evidence_app.command("key")
@@ -208,7 +208,7 @@ def show_key(as_json: Json = False) -> None:
     from tiering.recovery import api
 
     keys = api.trusted_keys()
-    out.emit({"public_keys": keys}, as_json, out.Table("", ["public key"], zip(keys)))
+    output.emit({"public_keys": keys}, as_json, output.Table("", ["public key"], zip(keys)))
 
 
 def heartbeat(
@@ -230,8 +230,8 @@ def heartbeat(
     """
     from tiering.recovery.heartbeat import HeartbeatService
 
-    service = HeartbeatService(out.note, new_chain, math.inf if seconds is None else seconds)
+    service = HeartbeatService(output.note, new_chain, math.inf if seconds is None else seconds)
     document, rows = run_in_foreground(service), service.rows()
-    out.emit(document, as_json, out.Table("heartbeat", ["store", "last", "problem"], rows))
+    output.emit(document, as_json, output.Table("heartbeat", ["store", "last", "problem"], rows))
     if any(problem for *_, problem in rows):
-        raise typer.Exit(out.FAILED)
+        raise typer.Exit(output.FAILED)

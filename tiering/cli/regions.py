@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Json, run_in_foreground
 from tiering.cli.reconcile import reconciled_tables
 from tiering.model.text import plural
@@ -62,9 +62,9 @@ def _show_lost(directory: Path, servers: Iterable[SecretStr], as_json: bool) -> 
     found = count_lost(PgTools(find_postgres_bin()), directory, servers)
     heads = ["database", "table", "inserted", "updated", "deleted"]
     rows = [(one.database, one.table or "(not found)", one.inserted, one.updated, one.deleted) for one in found]
-    out.emit({"lost": found}, as_json, out.Table("rows that were not replicated", heads, rows))
+    output.emit({"lost": found}, as_json, output.Table("rows that were not replicated", heads, rows))
     if found:
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)
 
 
 def failover(
@@ -110,19 +110,19 @@ def _switch(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -
 
     settings = load_settings()
     policy = read_region_policy(settings.policies)
-    one = open_failover(settings, policy, to or policy.primary, out.note)
+    one = open_failover(settings, policy, to or policy.primary, output.note)
     plan = one.plan() if to else without_loss(one.plan())
-    table = out.Table(f"data in {plan.to}", ["store", "complete up to"], _until(plan.reached))
+    table = output.Table(f"data in {plan.to}", ["store", "complete up to"], _until(plan.reached))
     if dry_run:
-        out.emit(plan, as_json, table)
+        output.emit(plan, as_json, table)
         for text in (*plan.refusals, plan.outlook, *plan.notes):
-            out.note(text)
-        out.note(f"To approve: --approve NAME --confirm {plan.phrase!r}")
-        raise typer.Exit(out.DIFFERENCES if plan.refusals else 0)
+            output.note(text)
+        output.note(f"To approve: --approve NAME --confirm {plan.phrase!r}")
+        raise typer.Exit(output.DIFFERENCES if plan.refusals else 0)
     done = switch(settings, one, plan, approve, confirm)
-    steps = out.Table(f"{done.to} has replaced {done.old}", ["step", "seconds"], done.seconds)
-    reached = out.Table("", ["store", "complete up to"], _until(done.reached))
-    out.emit(done, as_json, steps, reached, *(reconciled_tables(done.reconciled) if done.reconciled else ()))
+    steps = output.Table(f"{done.to} has replaced {done.old}", ["step", "seconds"], done.seconds)
+    reached = output.Table("", ["store", "complete up to"], _until(done.reached))
+    output.emit(done, as_json, steps, reached, *(reconciled_tables(done.reconciled) if done.reconciled else ()))
 
 
 def _abort(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
@@ -134,15 +134,15 @@ def _abort(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) ->
 
     settings = load_settings()
     policy = read_region_policy(settings.policies)
-    abort = FailoverAbort(open_failover(settings, policy, to or policy.primary, out.note))
+    abort = FailoverAbort(open_failover(settings, policy, to or policy.primary, output.note))
     plan = abort.plan()
     if dry_run:
         for text in plan.refusals or (plan.outlook, f"To approve: --approve NAME --confirm {plan.phrase!r}"):
-            out.note(text)
+            output.note(text)
     else:
         abort.run(plan, fences_of(load_places(settings, policy), plan.old), approve, confirm, datetime.now(UTC))
-    out.emit(plan, as_json)
-    raise typer.Exit(out.DIFFERENCES if dry_run and plan.refusals else 0)
+    output.emit(plan, as_json)
+    raise typer.Exit(output.DIFFERENCES if dry_run and plan.refusals else 0)
 
 
 def _show_regions(picture: Picture, as_json: bool) -> None:
@@ -177,8 +177,8 @@ def _show_regions(picture: Picture, as_json: bool) -> None:
         ],
         "problems": picture.problems,
     }
-    out.emit(document, as_json, out.Table("", ["region", "store", "role", "lag", "can take over"], rows))
-    out.exit_on_problems(picture.problems, out.DIFFERENCES)
+    output.emit(document, as_json, output.Table("", ["region", "store", "role", "lag", "can take over"], rows))
+    output.exit_on_problems(picture.problems, output.DIFFERENCES)
 
 
 def _until(reached: Sequence[tuple[str, datetime | None]]) -> list[tuple[str, str]]:
@@ -210,7 +210,7 @@ def mirror(
 
     if (once and compare) or (read and not compare):
         raise typer.BadParameter("--once cannot be combined with --compare, and --read requires --compare")
-    service = MirrorService(out.note)
+    service = MirrorService(output.note)
     if compare:
         _compare(service, read, as_json)
         return
@@ -220,14 +220,14 @@ def mirror(
     else:
         document = run_in_foreground(service)
     rows = service.rows()
-    out.emit(document, as_json, out.Table("mirrored", list(rows[0]), map(dict.values, rows)))
+    output.emit(document, as_json, output.Table("mirrored", list(rows[0]), map(dict.values, rows)))
     if once and (service.unmirrored or any(row["failed"] or row["archived"] for row in rows)):
-        raise typer.Exit(out.FAILED)
+        raise typer.Exit(output.FAILED)
 
 
 def _compare(service: MirrorService, read: bool, as_json: bool) -> None:
     objects, different, shown = 0, 0, []
-    with out.progress("comparing") as advance:
+    with output.progress("comparing") as advance:
         for pair, found in service.compare(read=read):
             objects += 1
             advance(1)
@@ -242,9 +242,9 @@ def _compare(service: MirrorService, read: bool, as_json: bool) -> None:
         "first": [dict(zip(columns, row, strict=True)) for row in shown],
     }
     title = f"differences ({different:,} in {plural(objects, 'object')})"
-    out.emit(document, as_json, out.Table(title, columns, shown))
+    output.emit(document, as_json, output.Table(title, columns, shown))
     if different or service.unmirrored:
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)
 
 
 def guard(as_json: Json = False) -> None:
@@ -260,5 +260,5 @@ def guard(as_json: Json = False) -> None:
     """
     from tiering.regions.guard import RegionGuard
 
-    document = run_in_foreground(RegionGuard(out.note))
-    out.emit(document, as_json, out.record("", document))
+    document = run_in_foreground(RegionGuard(output.note))
+    output.emit(document, as_json, output.record("", document))

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Json
 from tiering.model.text import format_bytes
 
@@ -61,19 +61,21 @@ def apply(
 
     settings, now = load_settings(), datetime.now(UTC)
     if to is None and replicas is None:
-        of_redis, of_postgres = scaling.on_both(settings, lambda store: scaling.step(store, now, out.note), out.note)
+        of_redis, of_postgres = scaling.on_both(
+            settings, lambda store: scaling.step(store, now, output.note), output.note
+        )
         _emit(of_redis, of_postgres, as_json)
         return
     document: dict[str, Any] = {}
     rows = []
     if to is not None:
-        document = {"before": scaling.scale_to(RedisStore(settings), to, now, out.note), "nodes": to}
+        document = {"before": scaling.scale_to(RedisStore(settings), to, now, output.note), "nodes": to}
         rows.append(("Redis Cluster", document["before"], to))
     if replicas is not None:
-        before = scaling.scale_to(PostgresStore(settings), replicas, now, out.note)
+        before = scaling.scale_to(PostgresStore(settings), replicas, now, output.note)
         document["postgresql"] = {"before": before, "nodes": replicas}
         rows.append(("PostgreSQL replicas", before, replicas))
-    out.emit(document, as_json, out.Table("", ["store", "nodes before", "nodes now"], rows))
+    output.emit(document, as_json, output.Table("", ["store", "nodes before", "nodes now"], rows))
 
 
 def _inspect(as_json: bool, with_nodes: bool = False) -> None:
@@ -81,40 +83,40 @@ def _inspect(as_json: bool, with_nodes: bool = False) -> None:
     from tiering.settings import load_settings
 
     settings, now = load_settings(), datetime.now(UTC)
-    found = scaling.on_both(settings, lambda store: scaling.inspect(store, now), out.note)
+    found = scaling.on_both(settings, lambda store: scaling.inspect(store, now), output.note)
     _emit(*found, as_json, with_nodes)
 
 
 def _emit(of_redis: Any, of_postgres: Any, as_json: bool, with_nodes: bool = False) -> None:
     """Print both results. Redis's fields are at the top level of the JSON document, for compatibility."""
     tables = [*_redis_tables(of_redis, with_nodes), *_postgres_tables(of_postgres, with_nodes)]
-    out.emit((out.plain(of_redis) or {}) | {"postgresql": out.plain(of_postgres)}, as_json, *tables)
+    output.emit((output.plain(of_redis) or {}) | {"postgresql": output.plain(of_postgres)}, as_json, *tables)
 
 
-def _redis_tables(found: Any, with_nodes: bool) -> list[out.Table]:
+def _redis_tables(found: Any, with_nodes: bool) -> list[output.Table]:
     if found is None:
         return []
     heads = ["nodes", "in use", "in memory", "decision", "reason", "not before"]
     row = (found.nodes, f"{found.used:.0%}", f"{found.taken:.0%}", *_decision(found))
-    tables = [out.Table("Redis Cluster", heads, [row])]
+    tables = [output.Table("Redis Cluster", heads, [row])]
     if with_nodes:
         rows = [
             (one.master, one.slots, *map(format_bytes, (one.used_bytes, one.taken_bytes, one.bytes_max)))
             for one in found.use
         ]
-        tables.append(out.Table("masters", ["master", "slots", "in use", "in memory", "limit"], rows))
+        tables.append(output.Table("masters", ["master", "slots", "in use", "in memory", "limit"], rows))
     return tables
 
 
-def _postgres_tables(found: Any, with_nodes: bool) -> list[out.Table]:
+def _postgres_tables(found: Any, with_nodes: bool) -> list[output.Table]:
     if found is None:
         return []
     heads = ["replicas", "CPU usage", "decision", "reason", "not before"]
     used = "no data" if found.used is None else f"{found.used:.0%}"
-    tables = [out.Table("PostgreSQL", heads, [(found.nodes, used, *_decision(found))])]
+    tables = [output.Table("PostgreSQL", heads, [(found.nodes, used, *_decision(found))])]
     if with_nodes:
         rows = [(one.reader, f"{one.used:.0%}") for one in found.use]
-        tables.append(out.Table("readers", ["reader", "CPU usage"], rows))
+        tables.append(output.Table("readers", ["reader", "CPU usage"], rows))
     return tables
 
 

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Json
 from tiering.launch import prefer_our_packages
 
@@ -47,10 +47,10 @@ def list_schedules(context: typer.Context, as_json: Json = False) -> None:
         for row in rows
         for when in [*map(_describe, row["schedules"])] or ["on demand"]
     ]
-    table = out.Table("", ["deployment", "schedule", "edited in prefect.yaml"], shown)
-    out.emit({"deployments": rows, "notes": derived.notes}, as_json, table)
+    table = output.Table("", ["deployment", "schedule", "edited in prefect.yaml"], shown)
+    output.emit({"deployments": rows, "notes": derived.notes}, as_json, table)
     for note in () if as_json else derived.notes:
-        out.note(note)
+        output.note(note)
 
 
 def _describe(schedule: Any) -> str:
@@ -97,9 +97,9 @@ def export(
         except OSError as exc:
             raise errors.BadArgument("write", str(file), exc.strerror or "failed", "Choose another file.") from None
     if as_json:
-        out.emit({"file": file, "document": derived.document, "notes": derived.notes}, as_json)
+        output.emit({"file": file, "document": derived.document, "notes": derived.notes}, as_json)
         return
     if not file:
         sys.stdout.write(text)
     for note in derived.notes:
-        out.note(note)
+        output.note(note)

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Json, OneDataset, actor
 from tiering.context import opened
 from tiering.model.scrub import BUDGET_GIB
@@ -32,10 +32,10 @@ def scrub(
         tiering scrub --dataset market_bars --budget-gib inf
     """
     from tiering.lifecycle.api import dataset_named
-    from tiering.recovery import scrub as ops
+    from tiering.recovery import scrub
 
-    with opened() as stores, out.progress("scrubbing") as advance:
-        report = ops.scrub(
+    with opened() as stores, output.progress("scrubbing") as advance:
+        report = scrub.scrub(
             stores,
             actor(),
             dataset=dataset and dataset_named(stores, dataset).name,
@@ -46,7 +46,7 @@ def scrub(
         )
     rows = [(damaged.subject, damaged.finding, damaged.repaired_from, damaged.remedy) for damaged in report.damaged]
     columns = ["subject", "finding", "intact copy in" if dry_run else "repaired from", "remedy"]
-    out.emit(asdict(report), as_json, *([out.Table("damage", columns, rows)] if rows else []))
-    out.note(report.summary)
+    output.emit(asdict(report), as_json, *([output.Table("damage", columns, rows)] if rows else []))
+    output.note(report.summary)
     if report.unrepaired:
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)

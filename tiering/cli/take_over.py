@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Json, actor
 from tiering.context import opened
 
@@ -26,26 +26,26 @@ def take_over(
     Examples:
         tiering take-over
     """
-    from tiering.stores.owner import take_over as ops
+    from tiering.stores.owner import take_over
 
     with opened() as stores:
-        plan = ops.plan_take_over(stores.ownership)
+        plan = take_over.plan_take_over(stores.ownership)
         mirrors = {region: bucket.location("") for region, bucket in stores.open_regions().items()}
         is_confirmed = bool(plan.reason and confirm)
         if is_confirmed and confirm != plan.phrase:
             hint = "Run it without --confirm, and read what it would do."
             raise errors.BadArgument("take over", "the stores", "the phrase is not that of this take-over", hint)
         if is_confirmed:
-            plan = ops.take_over(stores.ownership, actor())
+            plan = take_over.take_over(stores.ownership, actor())
     rows = [(store.name, store.location, store.owner, "yes" if store.is_shared else "no") for store in plan.stores]
     rows += [(f"mirror in {region}", location, "", "") for region, location in mirrors.items()]
-    table = out.Table("stores", ["store", "address", "owner so far", "used at this address"], rows)
-    out.emit({"taken_over": is_confirmed, **asdict(plan), "mirrors": mirrors}, as_json, table)
+    table = output.Table("stores", ["store", "address", "owner so far", "used at this address"], rows)
+    output.emit({"taken_over": is_confirmed, **asdict(plan), "mirrors": mirrors}, as_json, table)
     if is_confirmed:
-        out.note(f"The database {plan.database} now owns these stores. Run `tiering reconcile`.")
+        output.note(f"The database {plan.database} now owns these stores. Run `tiering reconcile`.")
     elif plan.reason:
-        out.note(f"Nothing was changed: {plan.reason}.")
-        out.note("After a take-over, the owner so far cannot write to these stores, and can lose its cold rows.")
-        out.note(f"If that is intended, pass this phrase to --confirm: {plan.phrase}")
+        output.note(f"Nothing was changed: {plan.reason}.")
+        output.note("After a take-over, the owner so far cannot write to these stores, and can lose its cold rows.")
+        output.note(f"If that is intended, pass this phrase to --confirm: {plan.phrase}")
     else:
-        out.note(f"The database {plan.database} owns these stores already.")
+        output.note(f"The database {plan.database} owns these stores already.")

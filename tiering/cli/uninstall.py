@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Json, actor
 from tiering.context import opened
 
@@ -29,27 +29,27 @@ def uninstall(
     Examples:
         tiering uninstall --dry-run
     """
-    from tiering.onboarding import uninstall as ops
+    from tiering.onboarding import uninstall
 
     with opened() as stores:
-        if not ops.is_installed(stores):
-            out.emit_text({"removed": False, "obstacles": [], "left": []}, as_json, "Nothing is installed.")
+        if not uninstall.is_installed(stores):
+            output.emit_text({"removed": False, "obstacles": [], "left": []}, as_json, "Nothing is installed.")
             return
-        obstacles = ops.find_obstacles(stores)
+        obstacles = uninstall.find_obstacles(stores)
         if _has_trimmed(stores):
             obstacles.append("Documents may be trimmed. With TIERING_PLATFORM_URL set, run `tiering gateway recall`.")
         if obstacles or dry_run:
             verdict = "Nothing was removed." if obstacles else "Nothing stands in the way."
-            out.emit_text({"removed": False, "obstacles": obstacles, "left": []}, as_json, verdict)
-            out.exit_on_problems(obstacles)
+            output.emit_text({"removed": False, "obstacles": obstacles, "left": []}, as_json, verdict)
+            output.exit_on_problems(obstacles)
             return
         if not yes and sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
-            out.note("Delete the ledger, the audit trail and the trash? [y/N]")
+            output.note("Delete the ledger, the audit trail and the trash? [y/N]")
             if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-                out.exit_on_problems(["Cancelled; nothing was deleted."])
-        with out.progress("uninstall"):
-            left = ops.uninstall(stores, actor())
-    out.emit_text(
+                output.exit_on_problems(["Cancelled; nothing was deleted."])
+        with output.progress("uninstall"):
+            left = uninstall.uninstall(stores, actor())
+    output.emit_text(
         {"removed": True, "obstacles": [], "left": left}, as_json, "\n".join(["Uninstalled.", *left]), wrap=True
     )
 

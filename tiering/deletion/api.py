@@ -19,18 +19,20 @@ from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_cop
 from tiering.deletion.stores import ledger
 from tiering.deletion.unit import EFFECTS, delete_from
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install, marks, readable
+from tiering.lifecycle import install
 from tiering.lifecycle.cache import invalidate_cache
-from tiering.lifecycle.columns import ColumnLayout, record_layout
 from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.undo import has_deleted_rows
+from tiering.lifecycle.schema.columns import ColumnLayout, record_layout
 from tiering.model import Dataset, Form, Tier, Unit
 from tiering.model.text import plural
 from tiering.policy.spans import add
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 
 ROUNDS = 8
 """How often a unit is tried whose rows keep changing or moving."""
@@ -81,7 +83,7 @@ def select(stores: Stores, dataset: Dataset, find: Find) -> SelectedRows:
     bounds = {begin: home.unit.end for begin, home in homes.items()}
     if dataset.form is Form.TABLE:
         with stores.hot.transaction("list partitions of", dataset.name, read_only=True) as connection:
-            parts = tables.hot_and_sealed(connection, dataset)
+            parts = partitions.hot_and_sealed(connection, dataset)
         bounds = {part.begin: part.end for part in parts if part.is_bounded and part.begin and part.end} | bounds
     known = [Unit(dataset.name, begin, end) for begin, end in sorted(bounds.items())]
     return SelectedRows(dataset, find, plan.by_unit(dataset, known, find(None)), known, homes)

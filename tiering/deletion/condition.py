@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 import pyarrow as pa
 
 from tiering.deletion.plan import Selected, Span, table_time
-from tiering.lifecycle.columns import read_layout
+from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import EXACT_COLUMN, Column, Dataset, Form, Kind, Unit
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch, time_literal

@@ -17,12 +17,11 @@ from tiering.deletion.condition import find_in_files
 from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.deletion.stores import ledger as deletes
-from tiering.lifecycle import lake_file, readable
-from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents import places, rehydrate, trash, warm_to_cold
+from tiering.lifecycle.documents import collections, locations, rehydrate, trash, warm_to_cold
 from tiering.lifecycle.documents.collections import unseen
-from tiering.lifecycle.documents.places import DatasetCollection
-from tiering.lifecycle.work import MoveContext, require_equal, require_no_hold
+from tiering.lifecycle.documents.locations import DatasetCollection
+from tiering.lifecycle.lake import lake_file, readable
+from tiering.lifecycle.move_context import MoveContext, require_equal, require_no_hold
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.document_time import TimeField
 from tiering.policy.spans import unit_of
@@ -40,7 +39,7 @@ IDS_AT_ONCE = 1000
 def _trash(work: MoveContext) -> DatasetCollection:
     """Return the collection that keeps the deleted documents of all the delete's units."""
     return replace(
-        documents.hot_of(work), collection=f"trash_{work.dataset.name}_{work.record.details.delete_number}_deleted"
+        collections.hot_of(work), collection=f"trash_{work.dataset.name}_{work.record.details.delete_number}_deleted"
     )
 
 
@@ -53,7 +52,7 @@ class DocumentDeletion(DeletionEffects):
 
     def versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the unit's hot and warm documents that have these `_id`s."""
-        sides = (side(request.stores, request.dataset) for side in (places.hot, places.warm))
+        sides = (side(request.stores, request.dataset) for side in (locations.hot, locations.warm))
         batches = (_within(request.dataset, unit, batch) for place in sides for batch in _find(place, keys))
         return {bytes(row) for batch in batches for row in digests(batch)}
 
@@ -67,7 +66,7 @@ class DocumentDeletion(DeletionEffects):
         cold = [record for record in records if record.tier is Tier.COLD and not readable.is_out_of_lake(record)]
         for unit, found in find_in_files(stores, cold, homes).items():
             others = [key for key in found if homes[key] != unit.begin]
-            sides = (places.hot(stores, dataset), places.warm(stores, dataset))
+            sides = (locations.hot(stores, dataset), locations.warm(stores, dataset))
             newer = [key for place in sides for batch in _find(place, others) for key in ids(batch)]
             with stores.warm.transaction("supersede", unit.name) as connection:
                 put_superseded(connection, unit, newer)
@@ -84,11 +83,11 @@ class DocumentDeletion(DeletionEffects):
         """
         if old.tier is Tier.COLD:
             return _rewrite_file(work, target, old)
-        warm = documents.warm_of(work)
+        warm = collections.warm_of(work)
         if not any(len(_within(work.dataset, work.unit, batch)) for batch in _find(warm, target.keys)):
             return None
         work = work.at(work.advance_and_commit(State.COPIED, target=warm.collection))
-        with documents.fenced(work), work.stores.warm.transaction("delete from", str(work.unit)) as connection:
+        with collections.fenced(work), work.stores.warm.transaction("delete from", str(work.unit)) as connection:
             require_no_hold(work, connection, "delete from")  # they go now, not at the commit
             count = _remove_warm(work, connection, target)
         return work.verified(row_count=warm.count(work.unit)), count
@@ -101,7 +100,7 @@ class DocumentDeletion(DeletionEffects):
                 return lake_file.publish(work, connection, replaces=old)
             lake_file.withdraw(work, connection, old)
             clear_superseded(connection, work.unit)
-        warm = documents.warm_of(work)
+        warm = collections.warm_of(work)
         count = warm.count(work.unit)  # of a cold unit, those that changed during its export
         if count:
             size = warm.documents.size_bytes(warm.collection, count)
@@ -114,7 +113,7 @@ class DocumentDeletion(DeletionEffects):
 
     def delete_hot(self, work: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the documents that have not changed to the trash, those left in the warm collection first."""
-        count, hot = _remove_warm(work, connection, target), documents.hot_of(work)
+        count, hot = _remove_warm(work, connection, target), collections.hot_of(work)
         if target.home:
             _recount(work, connection, target.unit)
         for batch in _find(hot, target.keys):
@@ -124,8 +123,8 @@ class DocumentDeletion(DeletionEffects):
 
     def retire_if_empty(self, work: MoveContext, connection: Connection) -> bool:
         """Return whether an open move to the warm tier has no documents left. If so, its copy becomes trash."""
-        warm = documents.warm_of(work)
-        if documents.hot_of(work).count(work.unit):
+        warm = collections.warm_of(work)
+        if collections.hot_of(work).count(work.unit):
             return False
         if warm.count(work.unit):
             work.trash(connection, "documents", trash.trash_location(warm, "warm", work.unit))
@@ -133,7 +132,7 @@ class DocumentDeletion(DeletionEffects):
 
     def give_back(self, work: MoveContext, connection: Connection, item: TrashRecord, home: UnitRecord | None) -> int:
         """Insert the deleted documents whose `_id` is in no tier into the hot collection; return how many."""
-        place, hot = trash.open_trash(work.stores, work.dataset, item), documents.hot_of(work)
+        place, hot = trash.open_trash(work.stores, work.dataset, item), collections.hot_of(work)
         if place is None:  # the delete was killed before it removed any
             return 0
         then = work.record.details.time_format, work.record.details.time_zone
@@ -142,11 +141,11 @@ class DocumentDeletion(DeletionEffects):
         )  # the policy may have changed since
         stored: set[bytes] = set()
         if home and home.tier is Tier.COLD:
-            stored = {key for batch in documents.file_batches(work.stores, work.dataset, home) for key in ids(batch)}
+            stored = {key for batch in collections.file_batches(work.stores, work.dataset, home) for key in ids(batch)}
             stored -= {entry.key for entry in list_superseded(connection, work.dataset.name, work.unit.begin)}
         count = 0
         for batch in place.read_undated() if plan.is_undated(work.unit) else place.read(work.unit):
-            if len(absent := unseen(unseen(batch, stored), _ids_in(documents.warm_of(work), batch))):
+            if len(absent := unseen(unseen(batch, stored), _ids_in(collections.warm_of(work), batch))):
                 count += hot.documents.insert_missing(hot.collection, absent)
         return count
 
@@ -182,20 +181,20 @@ def _rewrite_file(work: MoveContext, target: DeleteSelection, old: UnitRecord) -
     readable.require_readable(stores, old, work.now)
     with stores.warm.transaction("list superseded of", str(work.unit), read_only=True) as connection:
         moved = {entry.key for entry in list_superseded(connection, dataset.name, work.unit.begin)}
-    gone, count = documents.DocumentTally(), 0
-    for whole in documents.file_batches(stores, dataset, old):
+    gone, count = collections.DocumentTally(), 0
+    for whole in collections.file_batches(stores, dataset, old):
         if len(batch := _only(whole, target.keys)):
             gone.note(batch)
-            newer = _ids_in(documents.hot_of(work), batch) | _ids_in(documents.warm_of(work), batch)
+            newer = _ids_in(collections.hot_of(work), batch) | _ids_in(collections.warm_of(work), batch)
             count += _keep(work, unseen(batch, moved | newer))
     if not gone.size_bytes:
         return None
     if gone.fingerprint.row_count == old.row_count:
         return work.at(work.advance_and_commit(State.COPIED)).verified(row_count=0), count
-    others = (unseen(batch, target.keys) for batch in documents.file_batches(stores, dataset, old))
+    others = (unseen(batch, target.keys) for batch in collections.file_batches(stores, dataset, old))
     work = work.at(warm_to_cold.write_file(work, others))
     if old.fingerprint:
-        together = documents.sum_of([documents.copied_fingerprint(work), gone.fingerprint])
+        together = collections.sum_of([collections.copied_fingerprint(work), gone.fingerprint])
         require_equal(f"{work.unit} (remaining and deleted documents)", old.fingerprint, together)
     return warm_to_cold.DocumentWarmToCold().verify(work), count
 
@@ -212,7 +211,7 @@ def _remove_warm(work: MoveContext, connection: Connection, target: DeleteSelect
 
     A hidden one may be in another unit, if the hot version has another time. That unit is counted again.
     """
-    hot, warm, count = documents.hot_of(work), documents.warm_of(work), 0
+    hot, warm, count = collections.hot_of(work), collections.warm_of(work), 0
     for batch in _find(warm, target.keys):
         newer, own = hot.documents.find(hot.collection, ids(batch)), _within(work.dataset, work.unit, batch)
         strays = unseen(_only(batch, {*ids(_unchanged(newer, target))}), {*ids(own)})
@@ -236,10 +235,10 @@ def _remove_warm(work: MoveContext, connection: Connection, target: DeleteSelect
 def _unchanged_in(place: DatasetCollection, batch: RawBatch) -> RawBatch:
     """Return the documents of a batch that the collection has with the same bytes."""
     present = place.documents.find(place.collection, ids(batch))
-    return unseen(present, {*ids(documents.differing(present, batch))})
+    return unseen(present, {*ids(collections.differing(present, batch))})
 
 
 def _recount(work: MoveContext, connection: Connection, unit: Unit) -> None:
     for record in units(connection, unit.dataset, unit.begin, fingerprints=False):
         if record.tier is Tier.WARM:
-            ledger.recount_unit(connection, record.unit, documents.warm_of(work).count(record.unit))
+            ledger.recount_unit(connection, record.unit, collections.warm_of(work).count(record.unit))

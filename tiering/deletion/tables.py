@@ -11,20 +11,19 @@ from psycopg2.extensions import connection as Connection
 from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.deletion.stores.postgres import KEYS, ROWS, UnitRows
-from tiering.lifecycle import lake_file
-from tiering.lifecycle.columns import initial_defaults
+from tiering.lifecycle.lake import lake_file
+from tiering.lifecycle.move_context import MoveContext, fingerprint_of, verify_copy
+from tiering.lifecycle.schema.columns import initial_defaults
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.lifecycle.tables.undo import in_hot, trashed_names
-from tiering.lifecycle.work import MoveContext, fingerprint_of, verify_copy
 from tiering.model import Column, Dataset, State, Tier, Unit
-from tiering.stores.ledger import trash as ledger
+from tiering.stores.ledger import trash
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord, fingerprint_to_json
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import copy as pgcopy
-from tiering.stores.postgres import late_guard
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import identifier
 from tiering.stores.warm.rehydrate import forget_copy
 
@@ -45,7 +44,7 @@ class TableDeletion(DeletionEffects):
                 unit,
                 [c.name for c in request.read_layout(request.dataset).require_compatible()],
             )
-            rows.load_keys(tables.hot_parent(request.dataset), keys)
+            rows.load_keys(partitions.hot_parent(request.dataset), keys)
             return rows.digests()
 
     def hide_elsewhere(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
@@ -56,7 +55,7 @@ class TableDeletion(DeletionEffects):
         if request.stores.is_one_database:
             return False
         with request.stores.hot.transaction("delete from", unit.name, read_only=True) as hot:
-            return tables.find(hot, request.dataset, tables.sealed_parent(unit.dataset), unit) is not None
+            return partitions.find(hot, request.dataset, partitions.sealed_parent(unit.dataset), unit) is not None
 
     def rewrite(self, work: MoveContext, target: DeleteSelection, old: UnitRecord) -> tuple[MoveRecord, int] | None:
         """Copy the unit without the keys, verify the copy, and keep the rows that it lacks in the trash.
@@ -65,7 +64,7 @@ class TableDeletion(DeletionEffects):
             The VERIFIED move, and how many of those rows no hot row hides. None if the copy has none of the keys.
         """
         stores, subject, stored = work.stores, str(work.unit), work.stored_columns()
-        stage, gone = merge.stage_unit(work, old), tables.stage_table(work.unit, "late")
+        stage, gone = merge.stage_unit(work, old), partitions.stage_table(work.unit, "late")
         hot_to_warm.create_stage(work, gone)
         with stores.warm.transaction("delete from", subject) as connection:
             rows = _rows(work, connection, stored)
@@ -93,8 +92,8 @@ class TableDeletion(DeletionEffects):
 
     def commit(self, work: MoveContext, connection: Connection, old: UnitRecord) -> MoveRecord:
         """Swap the copies. A unit that has no rows left leaves the ledger, like one that never had any."""
-        stage = tables.stage_table(work.unit, "rows")
-        _rows(work, connection).drop_stage(tables.stage_table(work.unit, "late"))
+        stage = partitions.stage_table(work.unit, "rows")
+        _rows(work, connection).drop_stage(partitions.stage_table(work.unit, "late"))
         if work.record.row_count:
             return merge.swap(work, connection, old, stage)
         _rows(work, connection).drop_stage(stage)
@@ -103,14 +102,14 @@ class TableDeletion(DeletionEffects):
             lake_file.withdraw(work, connection, old)
         else:
             work.trash_partition(connection, old, "old")
-        ledger.forget_unit(connection, work.unit)
+        trash.forget_unit(connection, work.unit)
         return work.record
 
     def delete_hot(self, work: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the hot, late and sealed rows that have not changed to the trash atomically; return how many."""
         with in_hot(work, connection) as hot:
             rows = _rows(work, hot)
-            rows.load_keys(tables.hot_parent(work.dataset), target.keys)
+            rows.load_keys(partitions.hot_parent(work.dataset), target.keys)
             return rows.delete_unchanged(target.versions, _trash_table(work))
 
     def retire_if_empty(self, work: MoveContext, connection: Connection) -> bool:
@@ -119,9 +118,9 @@ class TableDeletion(DeletionEffects):
             sealed = _rows(work, hot).sealed_table()
             if sealed is None:
                 return not _rows(work, hot).has_hot_rows()
-            if tables.has_rows(hot, sealed):
+            if partitions.has_rows(hot, sealed):
                 return False
-            trash = tables.trash_table(work.unit, work.record.move_id, "hot")
+            trash = partitions.trash_table(work.unit, work.record.move_id, "hot")
             hot_to_warm.retire_hot(hot, work.dataset.name, sealed, trash)
             late_guard.remove_unit(hot, work.unit)
             work.trash(connection, "hot", trash)
@@ -131,13 +130,13 @@ class TableDeletion(DeletionEffects):
         """Insert the deleted rows into the hot table, except those whose key is in any tier; return how many."""
         key = tuple(column for column in work.columns() if column.name in work.dataset.key)
         with in_hot(work, connection) as hot:
-            if not tables.exists(hot, item.location):  # the delete was killed, or an erasure has emptied it
+            if not partitions.exists(hot, item.location):  # the delete was killed, or an erasure has emptied it
                 return 0
             rows = _rows(work, hot)
-            rows.create_keys(tables.hot_parent(work.dataset))
+            rows.create_keys(partitions.hot_parent(work.dataset))
             if home and home.tier is not Tier.EXPIRED:
                 pgcopy.write_rows(hot, identifier(KEYS), key, _read(work, home, key))
-            sources = trashed_names(work, hot, item.location, ledger.field_ids(connection, item))
+            sources = trashed_names(work, hot, item.location, trash.field_ids(connection, item))
             return rows.insert_absent(item.location, sources, initial_defaults(work.columns()))
 
 
@@ -167,4 +166,4 @@ def _read(work: MoveContext, home: UnitRecord, columns: tuple[Column, ...]) -> I
 
 
 def _trash_table(work: MoveContext) -> str:
-    return tables.trash_table(work.unit, work.record.details.delete_number, "deleted")
+    return partitions.trash_table(work.unit, work.record.details.delete_number, "deleted")

@@ -16,15 +16,17 @@ from tiering.deletion import plan
 from tiering.deletion.stores import ledger as deletes
 from tiering.deletion.unit import EFFECTS
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install, marks, readable
+from tiering.lifecycle import install
 from tiering.lifecycle.cache import invalidate_cache
-from tiering.lifecycle.columns import record_layout
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.lake import readable
+from tiering.lifecycle.move_context import MoveContext, retrying
 from tiering.lifecycle.plan.undo import has_deleted_rows
-from tiering.lifecycle.undo_requests import UndoableMove, without_erasure
-from tiering.lifecycle.work import MoveContext, retrying
+from tiering.lifecycle.schema.columns import record_layout
+from tiering.lifecycle.undo.undo_requests import UndoableMove, without_erasure
 from tiering.model import Dataset, Form, Tier, Transition
 from tiering.policy.spans import add
-from tiering.stores.ledger import trash as ledger
+from tiering.stores.ledger import trash
 from tiering.stores.ledger.units import units
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
@@ -103,12 +105,12 @@ def _give_back(work: MoveContext, reason: str) -> int:
     """Give a unit's rows back, while neither the sweep can take its trash nor a move change its copy."""
     stores, unit = work.stores, work.unit
     with stores.warm.transaction("undo", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        items = [item for item in ledger.lock_unit(connection, unit) if item.move_id == work.record.move_id]
+        items = [item for item in trash.lock_unit(connection, unit) if item.move_id == work.record.move_id]
         item = next((item for item in items if has_deleted_rows(item.location)), None)
         if item is None:
             raise errors.NotFound("undo", unit.name, "the sweep has destroyed its deleted rows")
-        open_id = ledger.block_moves(connection, unit, "undo")
-        ledger.take_leases(connection, unit, [open_id] if open_id else [])
+        open_id = trash.block_moves(connection, unit, "undo")
+        trash.take_leases(connection, unit, [open_id] if open_id else [])
         home = next(iter(units(connection, unit.dataset, unit.begin)), None)
         if home:
             readable.require_readable(stores, home, work.now)

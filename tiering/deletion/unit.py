@@ -20,11 +20,11 @@ from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_cop
 from tiering.deletion.stores import ledger
 from tiering.deletion.tables import TableDeletion
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import marks
 from tiering.lifecycle.cancel import cancel, cancel_if_abandoned
-from tiering.lifecycle.late_writes import unguard_emptied
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.move_context import MoveContext, require_no_hold, retrying
 from tiering.lifecycle.plan.marks import LAKE
-from tiering.lifecycle.work import MoveContext, require_no_hold, retrying
+from tiering.lifecycle.schema.late_writes import unguard_emptied
 from tiering.model import Form, State, Tier, TimeFormat, Transition
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.move_details import MoveDetails

@@ -16,7 +16,7 @@ from tiering.embedded.errors import read_log_tail
 from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, may_serve, run_tool
 from tiering.embedded.programs import program_path
 from tiering.embedded.state import ProgramOrigin, StackState, write_private
-from tiering.stores.postgres.restored import STACK_FOLDER, remove_restore_settings
+from tiering.stores.postgres.restore_settings import STACK_FOLDER, remove_restore_settings
 
 USER = "tiering"
 PREFECT = "prefect"

@@ -17,16 +17,18 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay
 from tiering import errors
 from tiering.erasure import certificate, lake, regions, rounds, samples, search
 from tiering.erasure.plan import DataSubject, OutstandingPlace, refused
-from tiering.erasure.proof import ErasureProof
-from tiering.erasure.proof import verify as verify
 from tiering.erasure.rounds import ErasurePlan as ErasurePlan
 from tiering.erasure.rounds import plan_erasure as plan_erasure
 from tiering.erasure.search import datasets as datasets
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
 from tiering.erasure.stores.ledger import RunningErasure
+from tiering.erasure.verification import ErasureProof
+from tiering.erasure.verification import verify as verify
 from tiering.ingest.platform.stores import ledger as migration
-from tiering.lifecycle import erased, marks, readable
+from tiering.lifecycle.compliance import erased
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.compliance import ErasedSubject, ErasureRegistry, ErasureRequest, keyed_hash
 from tiering.model import Dataset
 from tiering.model.text import plural

@@ -17,8 +17,8 @@ from tiering import errors
 from tiering.erasure.plan import OUT_OF_REACH, OutstandingPlace, certificate_text
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores.ledger import RunningErasure
-from tiering.lifecycle import compliance
-from tiering.lifecycle.audit import anchor_head
+from tiering.lifecycle.compliance import compliance_records
+from tiering.lifecycle.compliance.audit import anchor_head
 from tiering.lifecycle.plan.compliance import ErasureCertificate, ErasureRegistry, ErasureRequest
 from tiering.stores.ledger.compliance import erasure_rows, server_time
 from tiering.stores.ledger.units import audit
@@ -45,7 +45,7 @@ def open_erasure(stores: Stores, request: ErasureRequest) -> RunningErasure:
         )
     else:
         request = replace(request, erasure_id=erasures.next_id(stores.warm), opened_at=server_time(stores.warm))
-    compliance.add(stores, [request], requires_lake=True)
+    compliance_records.add(stores, [request], requires_lake=True)
     if row is None:
         erasures.put_erasure(stores.warm, request, request.asked_by, "erase-begun")
     follows = next((row.erasure_id for row in rows if row.closed_at), None)
@@ -91,7 +91,7 @@ def issue(
         with stores.warm.transaction("note", "erasure") as connection:
             audit(connection, actor, "erase-unfinished", "", None, {"erasure": erasure.erasure_id, "sha256": sha256})
     else:
-        compliance.add(stores, [ErasureCertificate(request.subject_hash, request.opened_at, certificate)])
+        compliance_records.add(stores, [ErasureCertificate(request.subject_hash, request.opened_at, certificate)])
         erasures.close_erasure(stores.warm, erasure.erasure_id, certificate, sha256, actor)
     anchor_head(stores, now)
     log.info("erased erasure=%d places=%d hits=%d", erasure.erasure_id, len(places), len(proof["hits"]))
@@ -103,7 +103,7 @@ def restore_rows(stores: Stores, registry: ErasureRegistry, actor: str, *, dry_r
     rows = {(row.subject_hash, row.opened_at): row for row in erasure_rows(stores.warm)}
     requests = {(request.subject_hash, request.opened_at): request for request in registry.requests}
     unclosed = [key for key in requests if key not in rows or rows[key].closed_at is None]
-    records = compliance.read(stores, ErasureCertificate, is_synchronized=not dry_run) if unclosed else []
+    records = compliance_records.read(stores, ErasureCertificate, is_synchronized=not dry_run) if unclosed else []
     certificates = {(record.subject_hash, record.opened_at): record.certificate for record in records}
     lost = [key for key in unclosed if key not in rows or key in certificates]
     for key in [] if dry_run else lost:

@@ -23,14 +23,14 @@ from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, begi
 from tiering.erasure.stores import lake as person_parquet
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores.ledger import RunningErasure
-from tiering.lifecycle import compliance
+from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.documents import rehydrate as rehydrate_documents
 from tiering.lifecycle.documents.collections import fingerprint_file
-from tiering.lifecycle.lake_file import fetched, lake_key
-from tiering.lifecycle.late_writes import unguard_emptied
+from tiering.lifecycle.lake.lake_file import fetched, lake_key
+from tiering.lifecycle.lake.readable import is_out_of_lake
+from tiering.lifecycle.move_context import require_equal
 from tiering.lifecycle.plan.compliance import ErasedObjects
-from tiering.lifecycle.readable import is_out_of_lake
-from tiering.lifecycle.work import require_equal
+from tiering.lifecycle.schema.late_writes import unguard_emptied
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.model.text import plural
 from tiering.stores.lake.compact import change_files
@@ -289,7 +289,9 @@ def purge(stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasur
         successors = {stores.key(item.place): _successor(stores, item, current) for item in places if item.place in old}
         successors |= {key: None for key, _ in manifests if stores.location(key) not in referenced}
         if successors:  # before the deletion, so that no mirror copies them back
-            compliance.add(stores, [ErasedObjects(erasure.request.subject_hash, successors)], requires_lake=True)
+            compliance_records.add(
+                stores, [ErasedObjects(erasure.request.subject_hash, successors)], requires_lake=True
+            )
         stores.objects.delete([stores.key(place) for place in old])
         stores.objects.delete_versions(manifests)
         for place in old:

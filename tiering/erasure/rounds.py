@@ -21,10 +21,10 @@ from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import marks
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.survey import read_grid
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.planning.survey import read_grid
 from tiering.model import Dataset, Form
 from tiering.model.table_time import on_clock
 from tiering.policy.spans import due, unit_of

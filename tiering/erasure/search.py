@@ -19,9 +19,9 @@ from tiering.erasure.plan import OutstandingPlace, begin_in_key
 from tiering.erasure.stores import lake as person_parquet
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
+from tiering.lifecycle.lake.readable import UNREADABLE
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.lifecycle.plan.storage_class import known_class
-from tiering.lifecycle.readable import UNREADABLE
 from tiering.model import Dataset, Form
 from tiering.model.table_time import off_clock, on_clock
 from tiering.stores.objects.s3 import S3Objects

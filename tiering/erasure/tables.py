@@ -30,11 +30,11 @@ from tiering.erasure.stores.postgres import (
     statistics_mentions,
     vacuum_and_analyze,
 )
-from tiering.lifecycle.columns import warm_columns
-from tiering.lifecycle.late_writes import unguard_emptied
+from tiering.lifecycle.move_context import require_equal
 from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.survey import read_grid
-from tiering.lifecycle.work import require_equal
+from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.schema.columns import warm_columns
+from tiering.lifecycle.schema.late_writes import unguard_emptied
 from tiering.model import Dataset, Fingerprint, Tier, Unit
 from tiering.policy.spans import EPOCH, unit_of
 from tiering.stores.ledger.records import UnitRecord, fingerprint_to_json
@@ -42,7 +42,7 @@ from tiering.stores.ledger.trash import delete_unit
 from tiering.stores.ledger.units import audit, units
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import fingerprint as pghash
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, identifier, names
 
 
@@ -171,13 +171,13 @@ def _remove(
     ):
         if table.is_sealed:
             # Lock before resetting the moves, so that any later reader sees the table without the person.
-            tables.lock(connection, table.name, "ACCESS EXCLUSIVE")
+            partitions.lock(connection, table.name, "ACCESS EXCLUSIVE")
         _reset_moves(ledger, dataset, begins)
         bind(connection, person)
         removed = remove_rows(connection, dataset, table, person, spared)
-        if table.schema == "tier_trash" and not tables.has_rows(connection, table.name):
+        if table.schema == "tier_trash" and not partitions.has_rows(connection, table.name):
             # The unit may be removed and created again, and an empty trash table would then block its names.
-            tables.drop(connection, table.name)
+            partitions.drop(connection, table.name)
             _mark_reclaimed(ledger, table.name)
         erasures.recount_rehydrated(ledger, table.name, removed)
         erasures.record_done(ledger, erasure, table.name, {"removed": removed})
@@ -191,9 +191,9 @@ def _drop(
         stores.warm.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger,
         database.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
-        tables.lock(connection, table.name, "ACCESS EXCLUSIVE")
+        partitions.lock(connection, table.name, "ACCESS EXCLUSIVE")
         _reset_moves(ledger, dataset, list(place.counts))
-        tables.drop(connection, table.name)
+        partitions.drop(connection, table.name)
         _mark_reclaimed(ledger, table.name)
         erasures.record_done(ledger, erasure, table.name, {"dropped": True})
 
@@ -209,11 +209,11 @@ def _rebuild(
     """Rebuild a warm unit without the person, verify it, swap it in and drop the old table, in one transaction."""
     warm, unit = stores.warm_tables, record.unit
     with stores.warm.transaction("erase", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        tables.lock(connection, record.location, "ACCESS EXCLUSIVE")
+        partitions.lock(connection, record.location, "ACCESS EXCLUSIVE")
         _reset_moves(connection, dataset, [unit.begin])
         if record not in units(connection, dataset.name, unit.begin):
             return  # another run has moved it; the next round finds it at its new location
-        parent = tables.warm_parent(dataset.name)
+        parent = partitions.warm_parent(dataset.name)
         columns = warm_columns(connection, dataset.name)
         types = {column.name: column.pg_type for column in columns}
         rows = warm.relation(connection, dataset, record, columns)
@@ -221,9 +221,9 @@ def _rebuild(
         mine = is_erased(dataset, types[dataset.subject], types[dataset.time_column], person)
         before = pghash.fingerprint(connection, _where(rows, sql.SQL("true")), columns, dataset.key)
         removed = pghash.fingerprint(connection, _where(rows, mine), columns, dataset.key)
-        stage = tables.stage_table(unit, "erased")
-        tables.drop(connection, stage)
-        tables.create_like(connection, stage, parent, unit, dataset)
+        stage = partitions.stage_table(unit, "erased")
+        partitions.drop(connection, stage)
+        partitions.create_like(connection, stage, parent, unit, dataset)
         listed = names([c.name for c in columns])
         insert = sql.SQL("INSERT INTO {0} ({1}) SELECT {1} FROM {2} WHERE ({3}) IS NOT TRUE")
         execute(connection, insert.format(identifier(stage), listed, rows, mine))
@@ -249,11 +249,11 @@ def _swap(
     erasure: RunningErasure,
 ) -> None:
     warm, unit = stores.warm_tables, record.unit
-    columns = plan_columns(tables.described_columns(connection, stage))
+    columns = plan_columns(partitions.described_columns(connection, stage))
     old = f"tier_trash.{dataset.name}_{unit.slug}_e{erasure.erasure_id}"
     _drop_if(connection, warm.take(connection, dataset, record, old))
     if rows == 0:
-        tables.drop(connection, stage)
+        partitions.drop(connection, stage)
         delete_unit(connection, unit)
         return
     location = warm.put(connection, dataset, unit, stage)
@@ -268,7 +268,7 @@ def _swap(
 
 def _drop_if(connection: Connection, table: str | None) -> None:
     if table:
-        tables.drop(connection, table)
+        partitions.drop(connection, table)
 
 
 def _where(rows: sql.Composable, condition: sql.Composable) -> sql.Composed:

@@ -14,10 +14,10 @@ from datetime import datetime
 from tiering import errors
 from tiering.gateway.keeper import open_keeper
 from tiering.gateway.plan.stubs import obstacle
-from tiering.gateway.proposals import propose
 from tiering.gateway.stores.server import NAME, UpstreamServer
 from tiering.gateway.stores.state import NEVER, RECALL, RECALLED, SALVAGE, TRIM, TRIMMED, GatewayState, among
 from tiering.gateway.traffic import RunningCommands
+from tiering.gateway.trim_proposals import propose
 from tiering.originals.store import Originals, writing
 from tiering.policy.gateway import HotWindow, parse_gateway
 from tiering.policy.reader import suggest

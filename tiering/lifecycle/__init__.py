@@ -1,7 +1,11 @@
 """The data lifecycle: move units between the hot, warm and cold tiers, verify each copy, and expire old data.
 
-Read api.py first, then steps.py (the driver) and one transition, such as tables/warm_to_cold.py. plan/ decides what
-is due, sweep/ destroys superseded copies, and undo.py brings them back. Also here: compaction, rehydration, placement,
-the audit trail, fsck.
-marks.py stops moves and the sweep after a restore.
+The driver of a move is at the top. Read api.py, then steps.py, effects.py and one transition, such as
+tables/warm_to_cold.py. The folders hold the rest by subject:
+
+- what is due: plan/ (pure) and planning/
+- the transitions: tables/, rows/, documents/, lake/ and retention/, with their checkpoints/
+- superseded copies: sweep/ destroys them, and undo/ brings them back
+- other work on cold units: maintenance/
+- what moves rely on: schema/, definitions/, integrity/ and compliance/
 """

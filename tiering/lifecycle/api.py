@@ -13,22 +13,23 @@ from itertools import islice
 from multiprocessing.pool import ThreadPool
 
 from tiering import errors
-from tiering.lifecycle import marks, unusual_expiry
 from tiering.lifecycle.cancel import cancel_if_abandoned, emptied_moves
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.steps import MoveStep, group_moves
 from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, verdict_of
-from tiering.lifecycle.rows.give_back import resume_return
+from tiering.lifecycle.planning.survey import dataset_named as dataset_named
+from tiering.lifecycle.planning.survey import pins_of
+from tiering.lifecycle.planning.survey import plan_dataset as plan_dataset
+from tiering.lifecycle.planning.survey import survey as survey
+from tiering.lifecycle.retention import unusual_expiry
+from tiering.lifecycle.rows.return_rows import resume_return
 from tiering.lifecycle.steps import GroupOutcome, StepResult, retire_source, run_group
-from tiering.lifecycle.survey import dataset_named as dataset_named
-from tiering.lifecycle.survey import pins_of
-from tiering.lifecycle.survey import plan_dataset as plan_dataset
-from tiering.lifecycle.survey import survey as survey
-from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, Form, Move, Plan, Receipt, State, Transition, Unit
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 
 
 def begin_moves(stores: Stores, plan: Plan) -> list[int]:
@@ -113,9 +114,9 @@ def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> 
         for record in committed:
             run_moves(stores, [record.move_id], now, owner, [MoveStep.COMMIT])
         return len(committed)
-    sealed = tables.sealed_parent(dataset.name)
+    sealed = partitions.sealed_parent(dataset.name)
     with stores.hot.transaction("list", sealed, read_only=True) as connection:
-        attached = set(tables.children(connection, sealed))
+        attached = set(partitions.children(connection, sealed))
     committed = [record for record in committed if record.source in attached]
     if committed:
         marks.guard_move(stores, f"moves of {dataset.name}", marks.stores_of(stores, dataset), advances=True)

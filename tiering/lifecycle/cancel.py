@@ -8,12 +8,11 @@ from contextlib import suppress
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.documents import places
-from tiering.lifecycle.documents import undo as documents
+from tiering.lifecycle.documents import locations, undo
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.tables import undo as tables
-from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, Form, Tier, Transition
-from tiering.stores.ledger import trash as ledger
+from tiering.stores.ledger import trash
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.ledger.units import units
 from tiering.stores.opening import Stores
@@ -26,14 +25,14 @@ def cancel(work: MoveContext, connection: Connection, reason: str) -> None:
     stores, move, is_documents = work.stores, work.record, work.dataset.form is Form.DOCUMENTS
     home = next(iter(units(connection, move.unit.dataset, move.unit.begin, fingerprints=False)), None)
     if move.transition is not Transition.DELETE:
-        (documents if is_documents else tables).cancel(work, connection)
+        (undo if is_documents else tables).cancel(work, connection)
     if move.target.startswith("s3://") and move.target != (home and home.location):
         with suppress(errors.NotFound):
             work.trash(connection, "lake", move.target, stores.objects.stat(stores.key(move.target)).size)
-    ledger.mark_undone(connection, [move.move_id], (home or move).unit.generation)
+    trash.mark_undone(connection, [move.move_id], (home or move).unit.generation)
     work.audit(connection, "cancel", transition=move.transition, reason=reason)
     if is_documents and home and home.tier is Tier.WARM:  # a merge or a delete changes them before its commit
-        ledger.recount_unit(connection, home.unit, places.warm(stores, work.dataset).count(home.unit))
+        trash.recount_unit(connection, home.unit, locations.warm(stores, work.dataset).count(home.unit))
 
 
 def emptied_moves(stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
@@ -56,6 +55,6 @@ def cancel_if_abandoned(work: MoveContext) -> None:
         suppress(errors.LeaseHeld),
         stores.warm.transaction("cancel", str(work.record), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
-        ledger.take_leases(connection, work.unit, [work.record.move_id])
+        trash.take_leases(connection, work.unit, [work.record.move_id])
         if (record := stores.ledger.move(work.record.move_id)).state in OPEN_STATES:
             cancel(work.at(record), connection, "it was interrupted")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 if TYPE_CHECKING:  # slow imports, which a survey of files must not pay for
     from tiering.lifecycle.checkpoints import CheckpointReport
-    from tiering.lifecycle.work import MoveContext
+    from tiering.lifecycle.move_context import MoveContext
     from tiering.stores.ledger.records import MoveRecord
 
 

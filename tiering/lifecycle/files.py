@@ -32,7 +32,7 @@ from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
 from tiering.stores.ports import ObjectStat
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.work import MoveContext
+    from tiering.lifecycle.move_context import MoveContext
 
 log = logging.getLogger(__name__)
 
@@ -221,7 +221,7 @@ class FileTransition(TransitionEffects):
         Raises:
             HeldError: the unit would expire but is under legal hold; nothing was changed.
         """
-        from tiering.lifecycle.work import require_no_hold  # a slow import, which `survey` must not pay for
+        from tiering.lifecycle.move_context import require_no_hold  # a slow import, which `survey` must not pay for
 
         record, details = work.record, work.record.details
         location = work.stores.files.location(work.dataset.prefix)

@@ -16,22 +16,21 @@ from typing import IO
 from psycopg2 import sql
 
 from tiering import errors
-from tiering.lifecycle import marks
-from tiering.lifecycle.audit import check_chain
-from tiering.lifecycle.columns import read_layout, recorded_fingerprint
-from tiering.lifecycle.damage import check_object, compare_listing
+from tiering.lifecycle.compliance.audit import check_chain
 from tiering.lifecycle.definitions.check import find_orphans, find_refusal
-from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents import places
+from tiering.lifecycle.documents import collections, locations
 from tiering.lifecycle.documents.trash import read_trash_location
 from tiering.lifecycle.documents.unknown import find_unknown
-from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.integrity.damage import check_object, compare_listing
+from tiering.lifecycle.lake.lake_file import fetched
+from tiering.lifecycle.lake.readable import is_out_of_lake
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding, confirmed_findings
 from tiering.lifecycle.plan.grid import overlapping
 from tiering.lifecycle.plan.marks import went_back
 from tiering.lifecycle.plan.undo import has_deleted_rows
-from tiering.lifecycle.readable import is_out_of_lake
+from tiering.lifecycle.schema.columns import read_layout, recorded_fingerprint
 from tiering.lifecycle.sweep import unused_stage_tables
 from tiering.lifecycle.sweep.restore_window import restorable_until
 from tiering.model import Dataset, Fingerprint, Form, State, Tier
@@ -44,7 +43,7 @@ from tiering.stores.ledger.records import OPEN_STATES, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.ports import ObjectStat
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.warm.rehydrate import list_copies
 
@@ -178,8 +177,8 @@ class _DatasetCheck:
         stores, name = self.stores, self.dataset.name
         warm = {record.location: record for record in records if record.tier is Tier.WARM}
         with stores.warm.transaction("check", name, read_only=True) as connection:
-            parents = (tables.warm_parent(name), tables.compressed_parent(name))
-            attached = {child for parent in parents for child in tables.children(connection, parent)}
+            parents = (partitions.warm_parent(name), partitions.compressed_parent(name))
+            attached = {child for parent in parents for child in partitions.children(connection, parent)}
             copies = {copy.location: copy for copy in list_copies(connection, name)}
         for location in sorted(attached):
             if location not in warm and location not in copies:
@@ -197,8 +196,8 @@ class _DatasetCheck:
             text = f"the ledger points to {record.location}, which is not attached to the warm table"
             yield FsckFinding(FindingCode.MISSING_TABLE, str(record.unit), text)
         with stores.hot.transaction("check", name, read_only=True) as connection:
-            hot = tables.hot_and_sealed(connection, self.dataset)
-            owners = tables.children(connection, self.dataset.table) if self.dataset.table else []
+            hot = partitions.hot_and_sealed(connection, self.dataset)
+            owners = partitions.children(connection, self.dataset.table) if self.dataset.table else []
         named = {(part.begin, part.end): part.name for part in hot if part.begin and part.end}
         named |= {(record.unit.begin, record.unit.end): str(record.unit) for record in records}
         for earlier, later in overlapping(named):
@@ -213,14 +212,14 @@ class _DatasetCheck:
     def _columns(self) -> Iterator[FsckFinding]:
         name = self.dataset.name
         with self.stores.hot.transaction("describe", name, read_only=True) as connection:
-            if not tables.exists(connection, tables.hot_parent(self.dataset)):
+            if not partitions.exists(connection, partitions.hot_parent(self.dataset)):
                 return
         with self.stores.warm.transaction("describe", name, read_only=True) as connection:
-            if not tables.exists(connection, tables.warm_parent(name)):
+            if not partitions.exists(connection, partitions.warm_parent(name)):
                 if self.stores.ledger.knows(name):  # a dataset that was never installed is not an inconsistency
-                    yield FsckFinding(FindingCode.SCHEMA_DRIFT, name, f"{tables.warm_parent(name)} does not exist")
+                    yield FsckFinding(FindingCode.SCHEMA_DRIFT, name, f"{partitions.warm_parent(name)} does not exist")
                 return
-            warm = {n: t for n, t, _ in tables.described_columns(connection, tables.warm_parent(name))}
+            warm = {n: t for n, t, _ in partitions.described_columns(connection, partitions.warm_parent(name))}
         layout = read_layout(self.stores, self.dataset)
         hot = {c.name: c.pg_type for c in (*layout.live, *layout.retired)}
         for column in sorted(hot.keys() | warm.keys()):
@@ -323,7 +322,7 @@ class _DatasetCheck:
         if item.store == "hot":
             return True  # after a crash the hot copy may still have its old name; TWO_COPIES reports that
         with self.stores.warm.transaction("check", item.location, read_only=True) as connection:
-            return tables.exists(connection, item.location)
+            return partitions.exists(connection, item.location)
 
     def _is_locked(self, item: TrashRecord) -> bool:
         """Return whether object lock prevents the sweep from deleting a superseded object."""
@@ -349,7 +348,7 @@ def _deep(
         if _TABLES in reader.unreachable:
             return [], 0
         with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-            if not tables.exists(connection, tables.hot_parent(dataset)):
+            if not partitions.exists(connection, partitions.hot_parent(dataset)):
                 return [], 0
     confirmed, rows = [], 0
     for done, record in enumerate(records, start=1):
@@ -365,14 +364,14 @@ def _deep(
 
 def _deep_warm(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[FsckFinding]:
     if dataset.form is Form.DOCUMENTS:
-        count = places.warm(stores, dataset).count(record.unit)
+        count = locations.warm(stores, dataset).count(record.unit)
         # An open merge adds documents before its commit. No open move removes any, but one may be about to commit.
         moves = stores.ledger.moves(dataset.name, OPEN_STATES, record.unit.begin)
         is_explained = any(move.state is not State.QUARANTINED or count > record.row_count for move in moves)
         return [] if is_explained else _counted(record, count)
     try:
         with stores.warm.transaction("count", str(record.unit), read_only=True) as connection:
-            columns = plan_columns(tables.described_columns(connection, tables.warm_parent(dataset.name)))
+            columns = plan_columns(partitions.described_columns(connection, partitions.warm_parent(dataset.name)))
             relation = stores.warm_tables.relation(connection, dataset, record, columns)
             count = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(relation))
     except errors.NotFound as exc:
@@ -415,7 +414,7 @@ def _differences(stores: Stores, dataset: Dataset, expected: Fingerprint, file: 
     else:  # the recorded fingerprint does not cover columns that were added later
         expected, columns = recorded_fingerprint(file, expected, read_layout(stores, dataset).stored)
     return expected.differences(
-        documents.fingerprint_file(dataset, parquet.read_parquet_batches(file, columns), columns, expected.version)
+        collections.fingerprint_file(dataset, parquet.read_parquet_batches(file, columns), columns, expected.version)
     )
 
 

@@ -15,16 +15,16 @@ from psycopg2.extensions import connection as Connection
 
 import tiering.sql
 from tiering import errors
-from tiering.lifecycle import marks
-from tiering.lifecycle.columns import ColumnLayout, read_layout, record_layout, wanted, wanted_compressed
-from tiering.lifecycle.creation import create_hot_tables
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.definitions.pin import apply_edits, pin_definition
-from tiering.lifecycle.documents import places, times
-from tiering.lifecycle.hot_table import describe_missing, reject_foreign_keys, require_tierable
-from tiering.lifecycle.late_writes import install_guard
-from tiering.lifecycle.live_view import create_view
-from tiering.lifecycle.survey import late_units, read_grid
+from tiering.lifecycle.documents import locations, times
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.planning.survey import late_units, read_grid
+from tiering.lifecycle.schema.columns import ColumnLayout, read_layout, record_layout, wanted, wanted_compressed
+from tiering.lifecycle.schema.creation import create_hot_tables
+from tiering.lifecycle.schema.hot_table import describe_missing, reject_foreign_keys, require_tierable
+from tiering.lifecycle.schema.late_writes import install_guard
+from tiering.lifecycle.schema.live_view import create_view
 from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.policy.spans import overlaps, unit_of
 from tiering.stores.bson.columns import document_columns
@@ -33,9 +33,7 @@ from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.schema import install_ledger
 from tiering.stores.ledger.survey import overlapping_units
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import existing, late_guard
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.adopt import adopt_rows, has_late_rows
+from tiering.stores.postgres import late_guard, owner_partitions, partitions
 from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
     Postgres,
@@ -45,6 +43,7 @@ from tiering.stores.postgres.connection import (
     fetch_one,
     lock_name,
 )
+from tiering.stores.postgres.late_rows import adopt_rows, has_late_rows
 from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.sealed import create_companions
@@ -137,12 +136,12 @@ def _install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
     if dataset.form is Form.DOCUMENTS:
         times.forget_formats(stores, dataset)
         indexed = [field.path for field in dataset.fields if field.name in dataset.index]
-        for place in (places.hot(stores, dataset), places.warm(stores, dataset)):
+        for place in (locations.hot(stores, dataset), locations.warm(stores, dataset)):
             place.documents.prepare(place.collection, place.time_field, indexed)
             place.documents.prepare_undated(place.collection, place.time_field)
         if dataset.collection:
             indexes = stores.hot_documents.indexes(dataset.collection)
-            stores.warm_documents.copy_indexes(places.warm(stores, dataset).collection, indexes)
+            stores.warm_documents.copy_indexes(locations.warm(stores, dataset).collection, indexes)
         return document_columns(dataset)
     if dataset.form is Form.FILES:
         return ()
@@ -165,15 +164,15 @@ def _create_default_partition(stores: Stores, dataset: Dataset) -> None:
     """Give an owner's table a default partition if it has none. Writes to ranges that have left need one."""
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         lock_name(connection, "tiering.install")
-        if not tables.exists(connection, late := tables.late_partition(connection, dataset)):
-            lock_briefly(connection, dataset.table, *existing.referenced(connection, dataset.table))
+        if not partitions.exists(connection, late := partitions.late_partition(connection, dataset)):
+            lock_briefly(connection, dataset.table, *owner_partitions.referenced(connection, dataset.table))
             execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, dataset.table)
-            existing.copy_owner(connection, late, dataset.table)
+            owner_partitions.copy_owner(connection, late, dataset.table)
 
 
 def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> None:
     """Create a table's companions and views, or give them the columns of its layout."""
-    parent = tables.hot_parent(dataset)
+    parent = partitions.hot_parent(dataset)
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         lock_name(connection, "tiering.install")
         in_hot = _create_hot_companions(connection, dataset, layout)
@@ -183,20 +182,20 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
     in_stage = _staged(stores, dataset)
     with stores.warm.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         lock_name(connection, "tiering.install")
-        is_new = not tables.exists(connection, tables.warm_parent(dataset.name))
+        is_new = not partitions.exists(connection, partitions.warm_parent(dataset.name))
         stores.warm_tables.install(connection, dataset, layout.stored)
         compressed = stores.warm_tables.compressed_types(dataset, layout.stored)
-        companions = [(tables.warm_parent(dataset.name), wanted(layout.stored))]
+        companions = [(partitions.warm_parent(dataset.name), wanted(layout.stored))]
         companions += [(table, wanted(layout.stored)) for kind, table in in_stage if kind != "packed"]
         if compressed:
             types = wanted_compressed(layout.stored, compressed)
-            companions += [(tables.compressed_parent(dataset.name), types)]
+            companions += [(partitions.compressed_parent(dataset.name), types)]
             companions += [(table, types) for kind, table in in_stage if kind == "packed"]
-        _follow(connection, dataset, [(table, w) for table, w in companions if tables.exists(connection, table)])
-        follow_defaults(connection, tables.warm_parent(dataset.name), wanted(layout.stored))
+        _follow(connection, dataset, [(table, w) for table, w in companions if partitions.exists(connection, table)])
+        follow_defaults(connection, partitions.warm_parent(dataset.name), wanted(layout.stored))
         if is_new and stores.is_one_database:
-            for table in (tables.warm_parent(dataset.name), tables.compressed_parent(dataset.name)):
-                tables.copy_collations(connection, table, parent)
+            for table in (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)):
+                partitions.copy_collations(connection, table, parent)
         create_view(stores, connection, dataset, layout, in_warm=True)
 
 
@@ -204,9 +203,9 @@ def _create_hot_companions(connection: Connection, dataset: Dataset, layout: Col
     """Create the late partition and the sealed parent. Return the tables that do not inherit column changes."""
     if dataset.table:
         return create_companions(connection, dataset, layout.stored)
-    parent = tables.hot_parent(dataset)
-    late, sealed = tables.late_partition(connection, dataset), tables.sealed_parent(dataset.name)
-    if not tables.exists(connection, late):
+    parent = partitions.hot_parent(dataset)
+    late, sealed = partitions.late_partition(connection, dataset), partitions.sealed_parent(dataset.name)
+    if not partitions.exists(connection, late):
         lock_exclusively(connection, parent)
         execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, parent)
     create = """CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING GENERATED EXCLUDING IDENTITY)
@@ -220,7 +219,7 @@ def _record_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
         return record_layout(stores, dataset)
     except errors.NotFound as exc:
         with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-            if tables.exists(connection, tables.hot_parent(dataset)):
+            if partitions.exists(connection, partitions.hot_parent(dataset)):
                 raise
             raise errors.NotFound(
                 exc.operation, exc.subject, exc.cause, describe_missing(connection, [dataset])
@@ -243,7 +242,7 @@ def evolve_lake_table(stores: Stores, dataset: Dataset) -> None:
 def _staged(stores: Stores, dataset: Dataset) -> list[tuple[str, str]]:
     """List the stage tables of open moves. They will become partitions, so schema changes must reach them too."""
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
-    return [(kind, tables.stage_table(move.unit, kind)) for move in moves for kind in ("rows", "late", "packed")]
+    return [(kind, partitions.stage_table(move.unit, kind)) for move in moves for kind in ("rows", "late", "packed")]
 
 
 def prepare_units(stores: Stores, dataset: Dataset, now: datetime) -> list[Unit]:
@@ -290,23 +289,23 @@ def create_units(
 
 
 def _create_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
-    table, parent = tables.hot_partition(unit), tables.hot_parent(dataset)
+    table, parent = partitions.hot_partition(unit), partitions.hot_parent(dataset)
     with stores.hot.transaction("create", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        lock_exclusively(connection, parent, tables.late_partition(connection, dataset))
+        lock_exclusively(connection, parent, partitions.late_partition(connection, dataset))
         # Table first, ledger second: if another scheduler has created and moved this unit since the survey, its name
         # is free again but the ledger lists it. Recreating it would make its rows appear twice.
-        if tables.exists(connection, table):
+        if partitions.exists(connection, table):
             return
         with stores.warm.transaction("create", str(unit)) as ledger:
             if overlapping_units(ledger, unit):
                 return
         late_guard.remove_unit(connection, unit)
         if has_late_rows(connection, unit, dataset):
-            tables.create_like(connection, table, parent, unit, dataset)
+            partitions.create_like(connection, table, parent, unit, dataset)
             adopt_rows(connection, table, unit, dataset)
-            tables.attach(connection, parent, table, unit, dataset)
+            partitions.attach(connection, parent, table, unit, dataset)
         else:
-            tables.create_partition(connection, table, parent, unit, dataset)
+            partitions.create_partition(connection, table, parent, unit, dataset)
 
 
 def _follow(connection: Connection, dataset: Dataset, companions: Sequence[tuple[str, Sequence[WantedColumn]]]) -> None:

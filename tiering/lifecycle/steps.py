@@ -19,28 +19,29 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle import columns, marks, results
-from tiering.lifecycle.archive import LakeObjectArchival
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.checkpoints.trial import require_runnable
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.documents import collections as documents
+from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
 from tiering.lifecycle.documents.merge import DocumentMerge
 from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold
 from tiering.lifecycle.effects import CheckedTransitionEffects, TransitionEffects
-from tiering.lifecycle.expire import UnitExpiry
 from tiering.lifecycle.files import FileTransition
+from tiering.lifecycle.integrity import marks, validation_results
+from tiering.lifecycle.lake.archive import LakeObjectArchival
+from tiering.lifecycle.move_context import MoveContext, retrying
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.rows.give_back import return_quarantined, takes_rows
-from tiering.lifecycle.survey import dataset_named
+from tiering.lifecycle.planning.survey import dataset_named
+from tiering.lifecycle.retention.expire import UnitExpiry
+from tiering.lifecycle.rows.return_rows import return_quarantined, takes_rows
+from tiering.lifecycle.schema import columns
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.lifecycle.tables.compress import TableCompression
 from tiering.lifecycle.tables.hot_to_warm import TableHotToWarm
 from tiering.lifecycle.tables.merge import TableMerge
 from tiering.lifecycle.tables.warm_to_cold import TableWarmToCold
-from tiering.lifecycle.work import MoveContext, retrying
 from tiering.model import Form, State, Transition
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, STEPS, MoveRecord
@@ -272,7 +273,7 @@ def _check(work: MoveContext) -> StepResult:
             row_count=record.row_count if counted is None else counted,
             details=MoveDetails(is_checked=True, has_validation=report.validation is not None),
         )
-        results.store(connection, record, report.validation, report.passed)
+        validation_results.store(connection, record, report.validation, report.passed)
     return StepResult(record, seconds, shown)
 
 
@@ -356,7 +357,7 @@ def _quarantine(
             details |= MoveDetails(has_validation=report.validation is not None)
         record = work.advance(connection, State.QUARANTINED, problem=problem[:2000], details=details)
         if report:
-            results.store(connection, record, report.validation, report.passed)
+            validation_results.store(connection, record, report.validation, report.passed)
     log.warning("quarantined move=%s problem=%s", record, problem)
     return return_quarantined(work.at(record)) if returns_rows else record
 
@@ -368,7 +369,7 @@ def retire_source(work: MoveContext) -> None:
     """
     if work.dataset.form is Form.FILES or work.record.transition is Transition.ARCHIVE:
         return
-    retire = documents.retire_source if work.dataset.form is Form.DOCUMENTS else hot_to_warm.retire_source
+    retire = collections.retire_source if work.dataset.form is Form.DOCUMENTS else hot_to_warm.retire_source
     with contextlib.suppress(errors.CommitConflict):
         _retry_conflicts(retire, work)
 

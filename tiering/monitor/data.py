@@ -9,7 +9,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
-from tiering.lifecycle import marks
+from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.stores.expiries import kept_units
 from tiering.model import Dataset, Form
 from tiering.model.backup import StoreName
@@ -23,7 +23,7 @@ from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.object_checks import list_damaged, list_repaired
 from tiering.stores.ledger.survey import paged
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch, fetch_one, identifier
 
 
@@ -58,7 +58,7 @@ def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tup
 def collect_quarantines(stores: Stores) -> Sample:
     """Count the quarantined units, in total and for each dataset that has any."""
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
-        if not tables.exists(connection, "tiering.move"):
+        if not partitions.exists(connection, "tiering.move"):
             return Sample()
         counts = quarantine_counts(connection)
     values = {Series("dataset_quarantines", name): float(count) for name, count in counts.items()}
@@ -99,12 +99,12 @@ def _newest(stores: Stores, dataset: Dataset) -> tuple[datetime, str] | None:
         at = stores.hot_documents.newest(dataset.hot_collection, time_field(dataset))
         return (at, "") if at else None
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-        attached = [part.name for part in tables.partitions(connection, dataset, tables.hot_parent(dataset))]
+        attached = [part.name for part in partitions.partitions(connection, dataset, partitions.hot_parent(dataset))]
         found: tuple[datetime, str] | None = None
         for name in reversed(
-            paged(connection, attached) if attached else tables.existing(connection, [dataset.hot_table])
+            paged(connection, attached) if attached else partitions.existing(connection, [dataset.hot_table])
         ):
-            is_late = name == tables.late_partition(connection, dataset)
+            is_late = name == partitions.late_partition(connection, dataset)
             last = _last_row(connection, name, dataset)
             found = max(filter(None, (found, last)), default=None)
             if last and not is_late:
@@ -119,7 +119,7 @@ def _last_row(connection: Connection, table: str, dataset: Dataset) -> tuple[dat
             ts=sql.Identifier(dataset.time_column),
             market=sql.Identifier("market") if has_trading_hours(dataset) else sql.Literal(""),
             t=identifier(table),
-            dated=tables.is_dated(dataset),
+            dated=partitions.is_dated(dataset),
         ),
     )
     return (off_clock(dataset, at), row[1]) if row and (at := time_of(dataset, row[0])) else None

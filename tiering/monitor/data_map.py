@@ -6,12 +6,12 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle import files
-from tiering.lifecycle.documents import places
-from tiering.lifecycle.survey import survey_hot_table
+from tiering.lifecycle.documents import locations
+from tiering.lifecycle.planning.survey import survey_hot_table
 from tiering.model import Dataset, Form, Residence, State, Tier
 from tiering.monitor.plan.data_map import DatasetMap, overlay, to_units
 from tiering.monitor.stores.units import moved_units, when_hot
-from tiering.stores.ledger.kept import kept_ranges
+from tiering.stores.ledger.kept_ranges import kept_ranges
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.partitions import exists
 
@@ -65,6 +65,6 @@ def _survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime
     if dataset.form is Form.FILES:
         return files.survey(stores, dataset)
     if dataset.form is Form.DOCUMENTS:
-        return places.hot_units(stores, dataset)
+        return locations.hot_units(stores, dataset)
     hot, waiting, newest = survey_hot_table(stores, dataset)
     return [*hot, *(Residence(unit, Tier.HOT, "", row_count=count) for unit, count in waiting)], newest

@@ -16,10 +16,10 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from tiering import errors
 from tiering.context import load_policies
-from tiering.lifecycle import results
 from tiering.lifecycle.checkpoints import data_docs
 from tiering.lifecycle.checkpoints.data_docs import PageSection
 from tiering.lifecycle.checkpoints.markup import table, text, write
+from tiering.lifecycle.integrity import validation_results
 from tiering.model.text import plural
 from tiering.monitor.plan.docs_style import STYLE
 from tiering.stores.ledger import validations
@@ -70,7 +70,7 @@ class DataDocs:
                 return HTML, self._index(root, options).encode()
             case ["validations", dataset, time, *transition] if len(transition) <= 1:
                 unit = f"{dataset}/{time}"
-                stored = results.read(self.ledger, unit, *transition, with_samples=self.shows_samples)
+                stored = validation_results.read(self.ledger, unit, *transition, with_samples=self.shows_samples)
                 if options.get("format") == "json":
                     return "application/json", json.dumps(stored.validation, indent=2).encode()
                 return HTML, _result_page(root, stored, options.get("show") == "failed").encode()
@@ -80,7 +80,7 @@ class DataDocs:
                 return "text/css; charset=utf-8", STYLE.encode()
             case ["static", name] if name in _SHIPPED:
                 return _SHIPPED[name][0], _read_shipped(_SHIPPED[name][1])
-        raise errors.NotFound("show", "Data Docs", "no such page", f"The index is at {results.PATH}.")
+        raise errors.NotFound("show", "Data Docs", "no such page", f"The index is at {validation_results.PATH}.")
 
     def _index(self, root: str, options: Mapping[str, str]) -> str:
         dataset, only_failed = options.get("dataset"), options.get("show") == "failed"
@@ -122,11 +122,11 @@ class DataDocs:
         ]
         expectations = data_docs.render_expectations(one.to_json() for one in suite.expectations)
         sections = [PageSection("Overview", "".join(overview)), *expectations]
-        side = _menu("Actions", [_link(root + results.index_of(name), "Validation Results")])
+        side = _menu("Actions", [_link(root + validation_results.index_of(name), "Validation Results")])
         return _page(root, "Expectation Suite", f"Expectations / {suite.name}", side + _contents(sections), sections)
 
 
-def _result_page(root: str, stored: results.StoredResult, only_failed: bool) -> str:
+def _result_page(root: str, stored: validation_results.StoredResult, only_failed: bool) -> str:
     record, validation = stored.record, stored.validation
     notes = [_WITHOUT_SAMPLES[stored.samples]] if stored.samples in _WITHOUT_SAMPLES else []
     if omitted := validation["meta"].get("results_omitted"):
@@ -142,10 +142,12 @@ def _result_page(root: str, stored: results.StoredResult, only_failed: bool) -> 
     ]
     shown = [result for result in validation["results"] if not (only_failed and result["success"])]
     sections = [PageSection("Overview", "".join(overview)), *data_docs.render_results(shown)]
-    here = root + results.page_of(record.unit, record.transition)
+    here = root + validation_results.page_of(record.unit, record.transition)
     actions = {"": "Show All", "?show=failed": "Failed Only", "?format=json": "JSON"}
     side = _menu("Actions", [_link(here + query, label) for query, label in actions.items()])
-    others = [_link(root + results.page_of(one.unit, one.transition), one.transition) for one in stored.of_unit]
+    others = [
+        _link(root + validation_results.page_of(one.unit, one.transition), one.transition) for one in stored.of_unit
+    ]
     side += _menu("Checkpoints of This Unit", others) if len(others) > 1 else ""
     title = f"Validations / {record.unit} / {record.transition}"
     return _page(root, "Expectation Validation Result", title, side + _contents(sections), sections)
@@ -155,7 +157,7 @@ def _listing(root: str, listed: Iterable[ResultRecord]) -> str:
     rows = (
         (
             _status(one),
-            _link(root + results.page_of(one.unit, one.transition), one.unit),
+            _link(root + validation_results.page_of(one.unit, one.transition), one.unit),
             text(one.transition),
             _time(one),
             _suite_link(root, one),

@@ -19,16 +19,16 @@ from tiering.backup.stores.postgres.programs import find_programs, major_of
 from tiering.context import lint_policies
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
 from tiering.embedded.errors import StackError
-from tiering.lifecycle import marks
 from tiering.lifecycle.checkpoints import trial
-from tiering.lifecycle.creation import locked_datasets
 from tiering.lifecycle.definitions.check import find_orphans, find_refusal
 from tiering.lifecycle.documents.times import suggest_format
-from tiering.lifecycle.hot_table import describe_missing, find_problems, find_unmovable
+from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.fsck import REMEDIES, FindingCode
 from tiering.lifecycle.plan.marks import REMEDY
-from tiering.lifecycle.row_obstacles import obstacles_of
+from tiering.lifecycle.schema.creation import locked_datasets
+from tiering.lifecycle.schema.hot_table import describe_missing, find_problems, find_unmovable
+from tiering.lifecycle.schema.row_obstacles import obstacles_of
 from tiering.model import Column, Dataset, Form, Policies
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.servers import BucketFacts
@@ -55,7 +55,7 @@ from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_k
 from tiering.stores.objects.backups import backup_objects
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores, open_stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.children import hot_columns
@@ -223,8 +223,8 @@ def _times(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
 def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[DoctorRemark]:
     with stores.hot.transaction("inspect", "hot tables", read_only=True) as connection:
         for dataset in datasets:
-            table = tables.hot_parent(dataset)
-            if not tables.exists(connection, table):
+            table = partitions.hot_parent(dataset)
+            if not partitions.exists(connection, table):
                 remedy = describe_missing(connection, [dataset])
                 yield DoctorRemark(table, "table", DoctorVerdict.LIMIT, "there is no such table", remedy)
                 continue
@@ -244,5 +244,5 @@ def _suite(stores: Stores, dataset: Dataset, columns: tuple[Column, ...]) -> Ite
         for problem in trial.find_table_problems(dataset, columns, stores.hot):
             text = f"{suite_files.suite_path(dataset)}: {problem}"
             yield DoctorRemark(
-                tables.hot_parent(dataset), "suite", DoctorVerdict.PROBLEM, text, suite_files.remedy_for(dataset)
+                partitions.hot_parent(dataset), "suite", DoctorVerdict.PROBLEM, text, suite_files.remedy_for(dataset)
             )

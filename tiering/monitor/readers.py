@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tiering.lifecycle import live_view
-from tiering.lifecycle.columns import ColumnLayout, read_layout
-from tiering.lifecycle.compact import files_without_defaults
-from tiering.lifecycle.defaults import UNKNOWN_REMEDY, describe_unknown
+from tiering.lifecycle.maintenance.compact import files_without_defaults
+from tiering.lifecycle.schema import live_view
+from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
+from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown
 from tiering.model import ColdRows, Dataset, Tier
 from tiering.model.text import plural
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.row_security import direct_readers, read_row_security
 
 NAMED_MAX = 3
@@ -22,11 +22,13 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     """Check the live view, row-level security and added columns of a dataset, if it is installed."""
     name, view = dataset.name, f"live.{dataset.name}"
     with stores.hot.transaction("inspect", name, read_only=True) as connection:
-        if not tables.exists(connection, tables.sealed_parent(name)):
+        if not partitions.exists(connection, partitions.sealed_parent(name)):
             return
         is_secured = read_row_security(connection, dataset).is_enabled
     with stores.warm.transaction("inspect", name, read_only=True) as connection:
-        if not tables.exists(connection, tables.warm_parent(name)) or not tables.exists(connection, "tiering.unit"):
+        if not partitions.exists(connection, partitions.warm_parent(name)) or not partitions.exists(
+            connection, "tiering.unit"
+        ):
             return
     layout = read_layout(stores, dataset)
     units = [r for r in stores.ledger.units(name, fingerprints=False) if r.tier is not Tier.EXPIRED and r.row_count]

@@ -16,12 +16,12 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.lifecycle.hot_table import find_problems, find_unmovable
 from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.row_obstacles import obstacles_of
+from tiering.lifecycle.schema.hot_table import find_problems, find_unmovable
+from tiering.lifecycle.schema.row_obstacles import obstacles_of
 from tiering.model import Dataset, Span, TimeFormat
 from tiering.model.document_time import TimeField
-from tiering.onboarding.plan import candidates as plan
+from tiering.onboarding.plan import candidates
 from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate, TimeColumn
 from tiering.onboarding.plan.draft import CLASS, trial
 from tiering.onboarding.stores import sampling
@@ -100,7 +100,7 @@ class _Inspection:
     def table(self, database: DatabaseReflection, candidate: TieringCandidate) -> None:
         """Draft a table's dataset with those of its children, and list their findings."""
         found, dimension = list(database.time_columns(candidate.name)), database.dimension(candidate.name)
-        times = [column for column in found if column.name == dimension] or plan.rank_times(found)
+        times = [column for column in found if column.name == dimension] or candidates.rank_times(found)
         if not times:
             candidate.findings.append(_NO_TIME)
             return
@@ -119,7 +119,7 @@ class _Inspection:
     def collection(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
         """Draft a collection's dataset, and list its findings."""
         documents, indexes = sampling.sample(server, candidate.name), server.indexes(candidate.name)
-        times = plan.rank_times(list(_time_fields(documents, {next(iter(index["key"])) for index in indexes})))
+        times = candidates.rank_times(list(_time_fields(documents, {next(iter(index["key"])) for index in indexes})))
         if not times:
             candidate.findings.append(_NO_TIME)
             return
@@ -133,17 +133,17 @@ class _Inspection:
         candidate.findings += _collection_findings(candidate.name, time.name, indexes, sampling.list_options(server))
 
     def _name(self, candidate: TieringCandidate) -> None:
-        candidate.dataset = plan.dataset_name(candidate.name, self.names)
+        candidate.dataset = candidates.dataset_name(candidate.name, self.names)
         self.names.add(candidate.dataset)
 
     def _draft(self, candidate: TieringCandidate, time: TimeColumn, key: list[str]) -> None:
         self._name(candidate)
         source = {"class": CLASS, candidate.kind: candidate.name}
-        candidate.entry = {**source, **plan.time_entry(time, self.zone), "key": key, "unit": "1mo"}
+        candidate.entry = {**source, **candidates.time_entry(time, self.zone), "key": key, "unit": "1mo"}
 
     def _conclude(self, candidate: TieringCandidate, times: Sequence[TimeColumn]) -> None:
-        candidate.entry["unit"] = str(plan.unit_length(candidate))
-        candidate.findings += plan.time_findings(candidate, times, self.zone)
+        candidate.entry["unit"] = str(candidates.unit_length(candidate))
+        candidate.findings += candidates.time_findings(candidate, times, self.zone)
 
     def _add_children(self, database: DatabaseReflection, parent: TieringCandidate) -> None:
         """Add the tables that evidently belong to it: they have no time, and cascade from it or refer to no other."""
@@ -152,7 +152,11 @@ class _Inspection:
                 continue
             structure = database.structure(name)
             owners = [table for table, cascades in structure.parents if cascades or len(structure.parents) == 1]
-            if structure.key and owners == [parent.name] and not plan.rank_times(list(database.time_columns(name))):
+            if (
+                structure.key
+                and owners == [parent.name]
+                and not candidates.rank_times(list(database.time_columns(name)))
+            ):
                 entry = {"parent": parent.dataset, "table": name, "key": structure.key}
                 child = replace(database.tables[name], entry=entry, findings=[], children=[])
                 self._name(child)
@@ -211,7 +215,9 @@ def _time_fields(documents: Sequence[Mapping[str, Any]], indexed: Collection[str
         if 2 * count < len(documents):
             continue
         values = [document[name] for document in documents if name in document]
-        epoch = plan.epoch_format([v for v in values if isinstance(v, int | float) and v and plan.may_be_time(name)])
+        epoch = candidates.epoch_format(
+            [v for v in values if isinstance(v, int | float) and v and candidates.may_be_time(name)]
+        )
         ways = [TimeField(name, one) for one in (TimeFormat.DATE, epoch, TimeFormat.ISO) if one]
         ways.append(TimeField(name, TimeFormat.ISO, "UTC"))
         dated = {way: sum(way.micros(value) is not None for value in values) for way in ways}

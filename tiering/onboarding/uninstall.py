@@ -10,19 +10,19 @@ from typing import Any, TypeVar
 
 from tiering import errors
 from tiering.backup.postgres.wal.stream import SLOT
-from tiering.lifecycle import marks
-from tiering.lifecycle.work import retrying
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.move_context import retrying
 from tiering.model import Form, Tier
 from tiering.model.text import plural
 from tiering.onboarding.stores import installed
 from tiering.policy.spans import EARLIEST, LATEST
-from tiering.stores.ledger.kept import set_kept
+from tiering.stores.ledger.kept_ranges import set_kept
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.trash import has_open_erasure
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
 from tiering.stores.owner.take_over import end_installation
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ _patiently = retrying(errors.CommitConflict, attempts=8, pause=0.1)
 
 def is_installed(stores: Stores) -> bool:
     """Return whether there is a ledger."""
-    return _run(stores.warm, tables.exists, "tiering.unit")
+    return _run(stores.warm, partitions.exists, "tiering.unit")
 
 
 def find_obstacles(stores: Stores) -> list[str]:
@@ -109,11 +109,11 @@ def _rows_away(stores: Stores, name: str) -> Iterator[str]:
     if units:
         yield f"{name} has {plural(len(units), 'unit')} outside the hot tier. {remedy}"
         return
-    late = [] if _run(stores.hot, tables.parent_of, f"hot.{name}_late") else [f"hot.{name}_late"]
-    in_warm = [tables.warm_parent(name), tables.compressed_parent(name)]
-    for database, ours in ((stores.hot, [tables.sealed_parent(name), *late]), (stores.warm, in_warm)):
-        for table in _run(database, tables.existing, ours):
-            if _run(database, tables.has_rows, table):
+    late = [] if _run(stores.hot, partitions.parent_of, f"hot.{name}_late") else [f"hot.{name}_late"]
+    in_warm = [partitions.warm_parent(name), partitions.compressed_parent(name)]
+    for database, ours in ((stores.hot, [partitions.sealed_parent(name), *late]), (stores.warm, in_warm)):
+        for table in _run(database, partitions.existing, ours):
+            if _run(database, partitions.has_rows, table):
                 orphans = " Delete those whose parent rows have expired." if table in late else ""
                 yield f"{name} has rows in {table}. {remedy}{orphans}"
 

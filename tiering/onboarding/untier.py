@@ -14,19 +14,20 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import lake_file, marks, readable
 from tiering.lifecycle.cancel import cancel
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents import rehydrate
-from tiering.lifecycle.survey import read_grid
-from tiering.lifecycle.work import MoveContext, retrying
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.lake import lake_file, readable
+from tiering.lifecycle.move_context import MoveContext, retrying
+from tiering.lifecycle.planning.survey import read_grid
 from tiering.model import Dataset, Form, Tier, Unit
 from tiering.onboarding import untier_documents, untier_tables
 from tiering.onboarding.stores import ledger
 from tiering.onboarding.untier_effects import UntierEffects
 from tiering.policy.spans import EARLIEST, LATEST, overlaps
 from tiering.stores.ledger import trash
-from tiering.stores.ledger.kept import kept_ranges, set_kept
+from tiering.stores.ledger.kept_ranges import kept_ranges, set_kept
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
 from tiering.stores.ledger.units import audit

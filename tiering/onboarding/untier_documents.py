@@ -12,9 +12,9 @@ from contextlib import contextmanager
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.documents import collections as documents
+from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.trash import trash_location
-from tiering.lifecycle.work import MoveContext
+from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, State, Tier, Transition, Unit
 from tiering.onboarding.plan.verify import require_returned
 from tiering.onboarding.stores.journal import InsertJournal, forget_journal
@@ -51,15 +51,15 @@ class DocumentUntier(UntierEffects):
         """
         stores, dataset = work.stores, work.dataset
         if old.tier is Tier.COLD and old.fingerprint:
-            found = hash_batches(documents.file_batches(stores, dataset, old))
+            found = hash_batches(collections.file_batches(stores, dataset, old))
             require_returned(old.unit, old.row_count, old.fingerprint, found)
         journal = InsertJournal(stores.hot_documents, dataset.hot_collection, old.unit, _history(work))
-        for batch in documents.warm_of(work).read(old.unit):  # in a cold unit, those that changed during the export
+        for batch in collections.warm_of(work).read(old.unit):  # in a cold unit, those that changed during the export
             journal.insert_once(batch)
         if old.tier is Tier.COLD:
             gone = {entry.key for entry in list_superseded(connection, dataset.name, old.unit.begin)}
-            for batch in documents.file_batches(stores, dataset, old):
-                journal.insert_once(documents.unseen(batch, gone))
+            for batch in collections.file_batches(stores, dataset, old):
+                journal.insert_once(collections.unseen(batch, gone))
         yield
 
     def retire(self, work: MoveContext, connection: Connection, old: UnitRecord) -> None:
@@ -81,4 +81,4 @@ def _history(work: MoveContext) -> int:
 
 def trash_warm(work: MoveContext, connection: Connection) -> None:
     """Record the unit's range of the warm collection as trash. Readers ignore it while the unit is hot."""
-    work.trash(connection, "documents", trash_location(documents.warm_of(work), "warm", work.unit))
+    work.trash(connection, "documents", trash_location(collections.warm_of(work), "warm", work.unit))

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.work import MoveContext
+from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores

@@ -9,14 +9,14 @@ from dataclasses import replace
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle import lake_file
-from tiering.lifecycle.columns import recorded_fingerprint
-from tiering.lifecycle.rows.give_back import give_back
-from tiering.lifecycle.stored_rows import same_key
+from tiering.lifecycle.lake import lake_file
+from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.rows.return_rows import give_back
+from tiering.lifecycle.schema.columns import recorded_fingerprint
 from tiering.lifecycle.tables.detach import follow
 from tiering.lifecycle.tables.reattach import reattach
+from tiering.lifecycle.tables.stored_rows import same_key
 from tiering.lifecycle.tables.undo import in_hot
-from tiering.lifecycle.work import MoveContext
 from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.onboarding.plan.verify import require_returned
 from tiering.onboarding.stores import ledger
@@ -27,7 +27,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute_format, fetch_value, identifier, mapped, names
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.rows import sealed
@@ -38,17 +38,17 @@ from tiering.stores.postgres.sequences import advance_sequences
 def list_sealed(stores: Stores, dataset: Dataset) -> list[tuple[Unit, int]]:
     """List the units that have a sealed table, each with its row count."""
     with stores.hot.transaction("list sealed units of", dataset.name) as connection:
-        if not tables.exists(connection, parent := tables.sealed_parent(dataset.name)):
+        if not partitions.exists(connection, parent := partitions.sealed_parent(dataset.name)):
             return []
-        tables.lock(connection, parent, "ACCESS SHARE")
-        parts = tables.partitions(connection, dataset, parent)
+        partitions.lock(connection, parent, "ACCESS SHARE")
+        parts = partitions.partitions(connection, dataset, parent)
         return [(Unit(dataset.name, p.begin, p.end), _count(connection, p.name)) for p in parts if p.begin and p.end]
 
 
 def find_sealed(stores: Stores, dataset: Dataset, unit: Unit) -> str:
     """Return the name of a unit's sealed table; empty if it has none."""
     with stores.hot.transaction("find", unit.name) as connection:
-        found = tables.find(connection, dataset, tables.sealed_parent(dataset.name), unit)
+        found = partitions.find(connection, dataset, partitions.sealed_parent(dataset.name), unit)
     return found.name if found else ""
 
 
@@ -74,28 +74,28 @@ class TableUntier(UntierEffects):
             FingerprintMismatch, CorruptCopy: the copy does not match the ledger. Nothing was changed.
         """
         stores, dataset, columns = work.stores, work.dataset, work.stored_columns()
-        parent, stage = tables.sealed_parent(dataset.name), tables.stage_table(old.unit, "back")
+        parent, stage = partitions.sealed_parent(dataset.name), partitions.stage_table(old.unit, "back")
         with in_hot(work, connection) as hot:
-            tables.drop(hot, stage)
-            tables.create_like(hot, stage, parent, old.unit, dataset)
+            partitions.drop(hot, stage)
+            partitions.create_like(hot, stage, parent, old.unit, dataset)
             (_load_cold if old.tier is Tier.COLD else _load_warm)(work, hot, old, stage, columns)
-            if earlier := tables.find(hot, dataset, parent, old.unit):  # of a killed run; readers prefer its rows
-                tables.lock(hot, earlier.name, "SHARE")
+            if earlier := partitions.find(hot, dataset, parent, old.unit):  # of a killed run; readers prefer its rows
+                partitions.lock(hot, earlier.name, "SHARE")
                 overlay = "DELETE FROM {0} s USING {1} e WHERE {2}; INSERT INTO {0} ({3}) SELECT {3} FROM {1}"
                 listed = names([column.name for column in columns])
                 execute_format(hot, overlay, stage, earlier.name, same_key(dataset, "s", "e"), listed)
             sealed.add_key(hot, stage, dataset.key)
-            tables.fence(hot, stage)
+            partitions.fence(hot, stage)
             yield
             if not stores.is_one_database:  # or a run would take the sealed table for the source of one of those moves
                 with stores.warm.transaction("untier", old.unit.name) as separate:
                     ledger.end_history(separate, old.unit)
             lock_briefly(hot, parent)
             if earlier:
-                tables.drop(hot, earlier.name)
-            table = tables.hot_partition(replace(old.unit, generation=1))
-            tables.rename(hot, stage, table)
-            tables.attach(hot, parent, table, old.unit, dataset)
+                partitions.drop(hot, earlier.name)
+            table = partitions.hot_partition(replace(old.unit, generation=1))
+            partitions.rename(hot, stage, table)
+            partitions.attach(hot, parent, table, old.unit, dataset)
 
     def retire(self, work: MoveContext, connection: Connection, old: UnitRecord) -> None:
         """Move the unit's warm table to the trash."""

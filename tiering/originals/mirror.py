@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import Any
 
 from tiering import errors
-from tiering.lifecycle import erased
+from tiering.lifecycle.compliance import erased
 from tiering.originals import table
 from tiering.originals.plan import DELETED, WITHHELD, CollectionLayout, Original, digest_of, in_parts, size_of
 from tiering.originals.store import Originals

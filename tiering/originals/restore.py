@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle import erased
+from tiering.lifecycle.compliance import erased
 from tiering.originals.mirror import load_index, read_catalog, uuids_of
 from tiering.originals.plan import WITHHELD, digest_of, in_parts, size_of
 from tiering.originals.store import Originals, writing

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
-from tiering.lifecycle import marks
+from tiering.lifecycle.integrity import marks
 from tiering.originals import table
 from tiering.originals.confidential import PREFIX
 from tiering.originals.store import Originals

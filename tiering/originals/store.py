@@ -12,7 +12,9 @@ from datetime import datetime
 from functools import cache
 
 from tiering import errors
-from tiering.lifecycle import erased, install, marks
+from tiering.lifecycle import install
+from tiering.lifecycle.compliance import erased
+from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.model import Policies
 from tiering.model.originals import ORIGINALS, is_originals

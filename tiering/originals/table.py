@@ -10,8 +10,8 @@ from typing import Any
 import pyarrow as pa
 
 from tiering.lifecycle import install
-from tiering.lifecycle.columns import read_layout
-from tiering.lifecycle.survey import read_grid
+from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Dataset
 from tiering.originals.plan import DELETED, Original, VersionReference, digest_of
 from tiering.policy.spans import EPOCH

@@ -27,9 +27,10 @@ from typing import Any
 import pyarrow as pa
 
 from tiering import errors
-from tiering.lifecycle import marks, readable
-from tiering.lifecycle.columns import read_layout
 from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.lake import readable
+from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Column, Form, Kind
 from tiering.model.table_time import epoch_number, is_epoch
 from tiering.query import tables

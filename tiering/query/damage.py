@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from tiering import errors
-from tiering.lifecycle.damage import check_object, describe_damage
+from tiering.lifecycle.integrity.damage import check_object, describe_damage
 from tiering.lifecycle.plan.fsck import FindingCode
 from tiering.query.engine import DatasetScan
 from tiering.query.stores import duck

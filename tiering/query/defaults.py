@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from tiering.lifecycle.defaults import UNKNOWN_REMEDY, default_row, describe_unknown, exact_defaults
+from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, default_row, describe_unknown, exact_defaults
 from tiering.model.table_time import time_literal
 from tiering.query.engine import HALF_TYPED, ColumnDefaults, DatasetScan, quoted
 from tiering.query.stores import duck

@@ -16,8 +16,8 @@ from typing import Any
 import pyarrow as pa
 
 from tiering.errors import NotFound
-from tiering.lifecycle import readable
-from tiering.lifecycle.documents import places, times
+from tiering.lifecycle.documents import locations, times
+from tiering.lifecycle.lake import readable
 from tiering.model import EXACT_COLUMN, Tier
 from tiering.policy.spans import EARLIEST, LATEST, joined, unit_of
 from tiering.query.engine import DatasetScan, Progress, append, define_view, fill, fill_superseded, quoted
@@ -51,7 +51,7 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
     """
     dataset = scan.dataset
     begin, end = _widened(scan)
-    hot, warm = places.hot(stores, dataset), places.warm(stores, dataset)
+    hot, warm = locations.hot(stores, dataset), locations.warm(stores, dataset)
     with stores.warm.transaction("query", dataset.name) as connection:
         position = audit_position(connection)
     is_bounded = any(bound.column == dataset.time_column for bound in scan.bounds)
@@ -136,14 +136,14 @@ def _widened(scan: DatasetScan) -> tuple[datetime, datetime]:
     return begin, end
 
 
-def _within(place: places.DatasetCollection, ranges: Sequence[tuple[datetime, datetime]]) -> Iterator[RawBatch]:
+def _within(place: locations.DatasetCollection, ranges: Sequence[tuple[datetime, datetime]]) -> Iterator[RawBatch]:
     for begin, end in ranges:
         if begin < end:
             yield from place.documents.read(place.collection, place.time_field, begin, end)
 
 
 def _hot_elsewhere(
-    engine: Any, scan: DatasetScan, hot: places.DatasetCollection, moved_count: int
+    engine: Any, scan: DatasetScan, hot: locations.DatasetCollection, moved_count: int
 ) -> Iterator[RawBatch]:
     """Yield the hot documents outside the bounds that have an older version in the view, and possibly others.
 

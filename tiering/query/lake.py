@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from tiering import errors
-from tiering.lifecycle.damage import describe_damage
+from tiering.lifecycle.integrity.damage import describe_damage
 from tiering.model import Form
 from tiering.query.damage import find_damaged
 from tiering.query.defaults import lake_defaults

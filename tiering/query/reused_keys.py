@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tiering import errors
+from tiering.lifecycle.lake.readable import is_out_of_lake
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
-from tiering.lifecycle.readable import is_out_of_lake
 from tiering.model.text import plural
 from tiering.query.api import query
 from tiering.query.engine import quoted

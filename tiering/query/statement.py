@@ -13,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 
 from tiering import errors
-from tiering.lifecycle.survey import dataset_named
+from tiering.lifecycle.planning.survey import dataset_named
 from tiering.model import EXACT_COLUMN, Form, Kind
 from tiering.query.engine import DatasetScan
 from tiering.query.export.values import NUMBER_AS_TEXT

@@ -15,8 +15,8 @@ from typing import Any
 import pyarrow as pa
 
 from tiering import errors
-from tiering.lifecycle import readable
-from tiering.lifecycle.columns import read_layout
+from tiering.lifecycle.lake import readable
+from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Tier
 from tiering.model.table_time import epoch_number, is_epoch, time_literal
 from tiering.policy.spans import EARLIEST

@@ -16,8 +16,8 @@ import pyarrow as pa
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle import readable
-from tiering.lifecycle.columns import aligner, warm_columns
+from tiering.lifecycle.lake import readable
+from tiering.lifecycle.schema.columns import aligner, warm_columns
 from tiering.model import Column, Kind, Tier
 from tiering.policy.spans import joined, overlaps
 from tiering.query import summaries
@@ -30,8 +30,7 @@ from tiering.stores.ledger.survey import paged
 from tiering.stores.ledger.trash import audit_position, require_nothing_given_back
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres import times
+from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import execute, identifier, names
 from tiering.stores.postgres.row_security import require_every_row
 from tiering.stores.postgres.rows.children import equal, hot_relation
@@ -58,11 +57,15 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
             position = audit_position(connection)
     with single_threaded(engine), stores.hot.snapshot("query", name) as hot:
         require_every_row(hot, scan.dataset)
-        late = [p for p in [tables.late_partition(hot, scan.dataset)] if tables.exists(hot, p)]
+        late = [p for p in [partitions.late_partition(hot, scan.dataset)] if partitions.exists(hot, p)]
         attached = [
-            p for p in tables.partitions(hot, scan.dataset, tables.hot_parent(scan.dataset)) if p.begin is not None
+            p
+            for p in partitions.partitions(hot, scan.dataset, partitions.hot_parent(scan.dataset))
+            if p.begin is not None
         ]
-        sealed = [p for p in tables.partitions(hot, scan.dataset, tables.sealed_parent(name)) if p.begin is not None]
+        sealed = [
+            p for p in partitions.partitions(hot, scan.dataset, partitions.sealed_parent(name)) if p.begin is not None
+        ]
         # The warm snapshot must be taken after the hot one, which the queries above have established.
         with nullcontext(hot) if stores.is_one_database else stores.warm.snapshot("query", name) as warm:
             if position is not None:
@@ -77,7 +80,7 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
             reader = _PlaceReader(engine, hot, scan, "late", progress)
             end = max((end for _, end in away), default=None)
             newer = reader.fill(reader.overriding(list(_late_rows(hot, scan, late)), end))
-            tables.require_not_rewritten(hot, [*late, scan.dataset.hot_table, scan.dataset.root.hot_table])
+            partitions.require_not_rewritten(hot, [*late, scan.dataset.hot_table, scan.dataset.root.hot_table])
             parts = [p for p in attached if scan.overlaps(p.begin, p.end) and p.name not in late]
             doubled = {p.name for p in parts if p.begin and p.end and overlaps(p.begin, p.end, gone)}
             once = paged(hot, [p.name for p in parts if p.name not in doubled])
@@ -87,10 +90,10 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
             relations = _sealed_rows(hot, scan, paged(hot, [p.name for p in twice]), doubled)
             reader = replace(reader, place="sealed")
             newer += reader.fill(reader.rows(relations, scan.columns, [bound.as_sql() for bound in scan.bounds]))
-            tables.require_not_rewritten(hot, [*once, *(p.name for p in twice)])
+            partitions.require_not_rewritten(hot, [*once, *(p.name for p in twice)])
             homes = [r for r in records if r.tier is Tier.WARM and scan.overlaps(r.unit.begin, r.unit.end)]
             _fill_warm(stores, _PlaceReader(engine, warm, scan, "warm", progress), homes, may_be_hidden=newer > 0)
-            tables.require_not_rewritten(warm, [record.location for record in homes])
+            partitions.require_not_rewritten(warm, [record.location for record in homes])
     cold = [r for r in records if r.tier is Tier.COLD and scan.overlaps(r.unit.begin, r.unit.end)]
     if scan.now:
         readable.require_all_readable(stores, cold, scan.now)
@@ -117,7 +120,7 @@ def _sealed_rows(
 ) -> Iterator[sql.Composable]:
     """Yield partitions with the present columns, which those not `attached` get only with the next run."""
     if parts:
-        align = aligner(hot, tables.sealed_parent(scan.dataset.name), scan.columns)
+        align = aligner(hot, partitions.sealed_parent(scan.dataset.name), scan.columns)
         yield from (identifier(part) if part in attached else align(identifier(part)) for part in parts)
 
 
@@ -200,7 +203,7 @@ def _fill_warm(stores: Stores, warm: _PlaceReader, records: Sequence[UnitRecord]
     if records:
         # Decompressing a unit needs all of the dataset's columns, whichever the query selects.
         described = warm_columns(connection, dataset.name)
-        align = aligner(connection, tables.warm_parent(dataset.name), columns)
+        align = aligner(connection, partitions.warm_parent(dataset.name), columns)
     for record in records:
         relation = align(stores.warm_tables.relation(connection, dataset, record, described))
         if isinstance(relation, Segments) and arrays is not None and not scan.cuts(record.unit.begin, record.unit.end):

@@ -22,7 +22,7 @@ from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import vault_of
 from tiering.context import load_policies
-from tiering.lifecycle.compliance import read_backed_up
+from tiering.lifecycle.compliance.compliance_records import read_backed_up
 from tiering.lifecycle.plan.compliance import ErasureRequest, HoldChange, holds_in_force
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.recovery import Destinations, DrillReport, Incident, Recovery, RecoveryOutcome
@@ -34,10 +34,10 @@ from tiering.recovery.corruption import SearchResult, find_last_good
 from tiering.recovery.drill import RecoveryDrill, run_stages
 from tiering.recovery.evidence import signers_of
 from tiering.recovery.health import inspect_source
-from tiering.recovery.live import EraseAgain
 from tiering.recovery.notify import Delivery, Notice, send
 from tiering.recovery.plan import destinations
 from tiering.recovery.plan.report import document_of
+from tiering.recovery.return_to_service import EraseAgain
 from tiering.recovery.run import DrillKit
 from tiering.settings import RecoverySettings, load_recovery_settings, load_settings, load_url, read_policies
 from tiering.stores.keyring import Keyring

@@ -25,7 +25,7 @@ from tiering.policy.usage import files_named
 from tiering.settings import Settings, load_recovery_settings, load_settings, read_policies, read_text
 from tiering.stores.limits import parse_json
 from tiering.stores.opening import Stores, open_stores
-from tiering.stores.servers.shapes import mongo_shape, postgres_shape
+from tiering.stores.servers.schema_shapes import mongo_shape, postgres_shape
 
 PREFIX = "expected/"
 NAME_FORMAT = "%Y%m%dT%H%M%S%fZ"

@@ -37,7 +37,7 @@ from tiering.model.recovery import (
 from tiering.model.text import plural
 from tiering.recovery import baseline
 from tiering.recovery.corruption import Check, find_last_good
-from tiering.recovery.plan import drill as plan
+from tiering.recovery.plan import drill
 from tiering.recovery.restored_point import RestoredPoint
 from tiering.recovery.run import DrillKit, DrillRun, code_of
 
@@ -77,7 +77,7 @@ class RecoveryDrill:
         began_at, began = datetime.now(UTC), time.monotonic()
         objective = kit.objectives.of(tier)
         absent = _find_absent(kit)
-        scope = plan.scope_of(objective, incident, kit.objectives.recoveries[incident], seed, absent)
+        scope = drill.scope_of(objective, incident, kit.objectives.recoveries[incident], seed, absent)
         happened = incident_at or began_at
         run = DrillRun(kit, objective, incident, scope, seed, happened, happened, began_at, began=began)
         noted = [store for store in sorted(absent) if store in objective.stores or store in kit.cadence]
@@ -98,7 +98,7 @@ class RecoveryDrill:
             with run.phase("choose"):
                 self._windows = _find_windows(run)
             windows = [window for _, window in self._windows]
-            self._points = plan.choose_points(windows, run.seed)[: 1 if self._is_quick else None]
+            self._points = drill.choose_points(windows, run.seed)[: 1 if self._is_quick else None]
             if not self._points:
                 reach = [f"{window.store} is recoverable from {window.begins} to {window.ends}" for window in windows]
                 text = f"the stores have no common recoverable time: {'; '.join(reach) or 'nothing can be restored'}"
@@ -199,7 +199,7 @@ class RecoveryDrill:
         others = [pair for pair in self._windows if pair[0].store in needed - {StoreName.LAKE}]
         windows = [window for _, window in others]
         changed = f"the lake has changed since its backup of {lake.at:%Y-%m-%d %H:%M:%S}Z"
-        if lake.at < plan.earliest(windows) or plan.find_hole(windows, lake.at):
+        if lake.at < drill.earliest(windows) or drill.find_hole(windows, lake.at):
             run.notes.append(f"{changed}, which the other stores cannot reach: run `tiering backup lake`")
             return latest
         run.notes.append(f"{changed}, so it was probed with the other stores as of that time")
@@ -295,7 +295,7 @@ def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
             run.add_defect(code_of(exc), subject, str(exc))
             continue
         every = run.kit.cadence.get(backups.store)
-        late = plan.stale_by(newest, every, run.began_at, GRACE) if every else None
+        late = drill.stale_by(newest, every, run.began_at, GRACE) if every else None
         if late is not None:
             text = f"the newest backup is from {newest:%Y-%m-%d %H:%M}Z; the next one is overdue by {late}"
             run.add_defect("stale_backup", subject, text)
@@ -309,13 +309,13 @@ def _search(
     run: DrillRun, pairs: Sequence[tuple[StoreBackups, Window]], latest: datetime, check: Check | None
 ) -> datetime:
     """Find the last recovery target before the corruption; if there is none, return the latest."""
-    chosen = plan.choose_searched([window for _, window in pairs])
+    chosen = drill.choose_searched([window for _, window in pairs])
     if chosen is None:
         run.add_defect("no_recovery_point", "data_corruption", "no store in scope supports point-in-time recovery")
         return latest
     with run.phase("search", "last good point"):
         backups = next(backups for backups, window in pairs if window is chosen)
-        window = replace(chosen, begins=plan.earliest([window for _, window in pairs]))
+        window = replace(chosen, begins=drill.earliest([window for _, window in pairs]))
         site = baseline.newest(run.kit.vault).site
         result = find_last_good(backups, window, latest, site, run.seed, check)
         run.notes.append(result.text)

@@ -31,8 +31,7 @@ from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.query.plan.syntax import BadQuery
 from tiering.recovery.plan.drill import key_of_query
-from tiering.recovery.stores import probes as statements
-from tiering.recovery.stores import queries
+from tiering.recovery.stores import probes, queries
 from tiering.recovery.stores.queries import QueryAnswer
 from tiering.settings import Settings
 from tiering.stores.ledger import audit
@@ -94,7 +93,7 @@ def run_probe(platform: RestoredPlatform, probe: Probe) -> QueryAnswer:
     if probe.query is not None:
         return ask(platform.stores, redis, probe.query, platform.timeout)
     if StoreName.REDIS in probe.stores:
-        return QueryAnswer(0, statements.write_to_redis(redis))
+        return QueryAnswer(0, probes.write_to_redis(redis))
     return QueryAnswer(0, _BY_NAME[probe.name](platform))
 
 
@@ -150,7 +149,7 @@ def ask(stores: Stores, redis: SecretStr, read: ProbeQuery, timeout: timedelta, 
 
 def _postgres(platform: RestoredPlatform) -> str:
     """Commit a transaction, and verify the audit trail's hash chain without its anchors in the lake's bucket."""
-    number = statements.write_to_postgres(platform.stores.hot)
+    number = probes.write_to_postgres(platform.stores.hot)
     links = (chain.ChainLink(*link) for link in audit.links(platform.stores.warm))
     if broken := next(chain.breaks(links, ()), None):
         cause = f"the audit trail is broken: {broken.subject}: {broken.text}"
@@ -163,7 +162,7 @@ def _due_moves(platform: RestoredPlatform) -> str:
     moving = [d for d in stores.policies.datasets if d.state == "moves" and d.form is not Form.FILES]
     known = [d for d in moving if stores.ledger.knows(d.name)]
     plans = [lifecycle.plan_dataset(stores, dataset, platform.copies[StoreName.POSTGRESQL].at) for dataset in known]
-    units = ", ".join(f"{count} {tier}" for tier, count in statements.units_by_tier(stores.warm).items()) or "no units"
+    units = ", ".join(f"{count} {tier}" for tier, count in probes.units_by_tier(stores.warm).items()) or "no units"
     return f"{plural(sum(len(plan.moves) for plan in plans), 'move')} due in {plural(len(known), 'dataset')}; {units}"
 
 
@@ -183,7 +182,7 @@ def _files(platform: RestoredPlatform) -> str:
 
 _BY_NAME: Mapping[str, Callable[[RestoredPlatform], str]] = {
     built_in.WRITES_POSTGRES: _postgres,
-    built_in.WRITES_MONGO: lambda platform: statements.write_to_mongo(platform.stores.hot_documents),
+    built_in.WRITES_MONGO: lambda platform: probes.write_to_mongo(platform.stores.hot_documents),
     built_in.PLANS_MOVES: _due_moves,
     built_in.READS_LAKE: _fsck,
     built_in.READS_FILES: _files,

@@ -22,7 +22,7 @@ from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered, RecoveryOutcome, Window
 from tiering.model.text import markdown
 from tiering.policy.instants import EXAMPLE, parse_instant
-from tiering.recovery import live
+from tiering.recovery import return_to_service
 from tiering.recovery.plan.drill import choose_points, find_hole
 
 log = logging.getLogger(__name__)
@@ -190,7 +190,7 @@ class RecoveryRun:
         self._plan, self._is_approved = plan, bool(approved_by)
         self._recovered: dict[str, Recovered] = {}
         self.sources = tuple(sorted(self._chosen, key=lambda source: not source.startswith(StoreName.POSTGRESQL)))
-        self._live = live.find_live(chosen)
+        self._live = return_to_service.find_live(chosen)
         if self._live:
             self._live.brake(f"{', '.join(sorted(self._live.stores))} restored to {plan.moment}")
 
@@ -203,15 +203,15 @@ class RecoveryRun:
             else:
                 text = backups.recover(at, place, is_approved=self._is_approved)
             if self._live and self._live.stack and backups.store is StoreName.POSTGRESQL:
-                live.start_postgres(self._live.stack)
-                text = f"{live.without_start_hint(text)}; the embedded server is running on it"
+                return_to_service.start_postgres(self._live.stack)
+                text = f"{return_to_service.without_start_hint(text)}; the embedded server is running on it"
             is_good = True
         except errors.TieringError as exc:
             text, is_good = f"FAILED: {exc}", False
         self._recovered[source] = Recovered(backups.store, backups.redact(place), is_good, f"{backups.store}: {text}")
         return self._recovered[source]
 
-    def finish(self, actor: str, erase_again: live.EraseAgain) -> RecoveryOutcome:
+    def finish(self, actor: str, erase_again: return_to_service.EraseAgain) -> RecoveryOutcome:
         """Reconcile the configured stores if they were restored, and say what remains to be done."""
         return _finish([self._recovered[source] for source in self._chosen], self._live, actor, erase_again)
 
@@ -249,22 +249,25 @@ def open_recovery(
 
 
 def _finish(
-    done: list[Recovered], ours: live.LiveDestinations | None, actor: str, erase_again: live.EraseAgain
+    done: list[Recovered],
+    ours: return_to_service.LiveDestinations | None,
+    actor: str,
+    erase_again: return_to_service.EraseAgain,
 ) -> RecoveryOutcome:
     """Reconcile the configured stores if all are restored and running; otherwise say what remains to be done."""
     touched = ours.stores if ours else frozenset()
-    is_braked = not touched.isdisjoint(live.RECONCILED)
+    is_braked = not touched.isdisjoint(return_to_service.RECONCILED)
     if ours is None or not touched or ours.is_waiting or not all(one.is_good for one in done):
         if is_braked:
             return RecoveryOutcome(done, notes=(f"The stores are not reconciled yet: {HELD_BACK}.",))
-        is_relevant = any(one.is_good and one.store in live.RECONCILED for one in done)
+        is_relevant = any(one.is_good and one.store in return_to_service.RECONCILED for one in done)
         return RecoveryOutcome(
             done, notes=(f"If these stores replace the configured ones, {HELD_BACK}.",) * is_relevant
         )
     try:
-        with live.opened(ours.settings) as stores:
+        with return_to_service.opened(ours.settings) as stores:
             if is_braked:
-                return RecoveryOutcome(done, live.resume(stores, datetime.now(UTC), actor, erase_again))
+                return RecoveryOutcome(done, return_to_service.resume(stores, datetime.now(UTC), actor, erase_again))
             invalidate_cache(stores)
     except errors.TieringError as exc:
         remains = f"The stores are restored, but {HELD_BACK}" if is_braked else "The cache may have outdated values"

@@ -11,8 +11,8 @@ from functools import partial
 
 from tiering import errors
 from tiering.backup.lake.repair import ObjectRepair
-from tiering.lifecycle import marks
-from tiering.lifecycle.damage import check_object, compare_listing, record_check
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.integrity.damage import check_object, compare_listing, record_check
 from tiering.lifecycle.plan.fsck import FsckFinding
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.scrub import ARCHIVE_CLASSES, count_within_budget

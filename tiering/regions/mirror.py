@@ -34,13 +34,13 @@ from tiering.errors import (
     TieringError,
     TransientError,
 )
-from tiering.lifecycle.compliance import BucketRecords
+from tiering.lifecycle.compliance.compliance_records import BucketRecords
 from tiering.lifecycle.plan import compliance
 from tiering.lifecycle.stores import mark_holders
 from tiering.policy.spans import subtract
 from tiering.regions.buckets import OWN, BucketPair, find_pairs
 from tiering.regions.config import RegionConfiguration, read_regions
-from tiering.regions.plan import pace
+from tiering.regions.plan import listing_interval
 from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import Settings
 from tiering.stores.limits import fetch_bytes, parse_json
@@ -127,7 +127,7 @@ class BucketMirror:
         undo_window: timedelta,
         scratch_dir: Path | None,
         may_run: Callable[[float, float], bool] = lambda *_: True,
-        interval_seconds: float = pace.FREE_INTERVAL,
+        interval_seconds: float = listing_interval.FREE_INTERVAL,
     ) -> None:
         self.pair, self.done = pair, MirrorCounters()
         self._undo_window, self._scratch_dir, self._may_run = undo_window, scratch_dir, may_run
@@ -156,14 +156,14 @@ class BucketMirror:
                 pause = self.step(began, stop) - max(began, time.time())
             except TieringError as exc:
                 on_error(str(exc))
-                pause = min(self._interval, pace.MINUTE / 6)
+                pause = min(self._interval, listing_interval.MINUTE / 6)
             for problem in sorted({*self.done.problems} - {*before}):
                 on_error(problem)
             stop.wait(pause)
 
     def step(self, now: float, stop: threading.Event | None = None) -> float:
         """Do what is due at a Unix time, and return the time of the next step."""
-        soon = min(self._interval, pace.MINUTE)
+        soon = min(self._interval, listing_interval.MINUTE)
         may_run = self._may_run(now, soon)
         if not may_run or now < self._stepped_at:  # or the clock was set back
             self._compare_at, self._tails = 0.0, {}
@@ -176,9 +176,9 @@ class BucketMirror:
                 listed, took = self.catch_up(stop, now), time.monotonic() - began
             except TieringError as exc:
                 is_passing = isinstance(exc, TransientError)
-                self._compare_at = now + (soon if is_passing else pace.rest_after(0, 0, self._interval))
+                self._compare_at = now + (soon if is_passing else listing_interval.rest_after(0, 0, self._interval))
                 raise
-            self._compare_at = now + took + pace.rest_after(listed, took, self._interval)
+            self._compare_at = now + took + listing_interval.rest_after(listed, took, self._interval)
         for folder, tail in self._tails.items():
             if now >= tail.due_at:
                 self._follow(folder, tail, now, stop)
@@ -236,7 +236,7 @@ class BucketMirror:
 
     def _schedule(self, folder: str, tail: _FolderTail, now: float) -> None:
         period = ObjectBeats.every.total_seconds() if folder == HEARTBEATS else 0.0
-        tail.due_at = now + pace.poll_after(now - tail.active_at, period, self._interval)
+        tail.due_at = now + listing_interval.poll_after(now - tail.active_at, period, self._interval)
 
     def compare(self, settled_before: datetime, *, read: bool = False) -> Iterator[MirrorDifference | None]:
         """Compare every object; yield None for one that is equal or whose deletion awaits the undo window."""
@@ -402,7 +402,9 @@ def open_mirror(
     """Open a mirror with the policy's undo window, and by default a long interval if either bucket is on AWS."""
     now, settings = datetime.now(UTC), regions.settings
     is_billed = any(isinstance(one, S3Objects) and is_aws(one.endpoint_url) for one in (pair.source, pair.target))
-    interval = settings.mirror_interval_seconds or (pace.BILLED_INTERVAL if is_billed else pace.FREE_INTERVAL)
+    interval = settings.mirror_interval_seconds or (
+        listing_interval.BILLED_INTERVAL if is_billed else listing_interval.FREE_INTERVAL
+    )
     return BucketMirror(
         pair, now - subtract(now, regions.policies.undo_window), settings.scratch_dir, may_run, interval
     )

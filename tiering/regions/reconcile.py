@@ -26,7 +26,7 @@ def reconcile_region(
     """Reconcile a region's stores, from wherever this runs. On failure, report why, set the brake and return None."""
     # Imported here, so that the failover itself does not wait for Arrow and Iceberg to load.
     from tiering.erasure.api import reapply
-    from tiering.lifecycle import marks
+    from tiering.lifecycle.integrity import marks
     from tiering.recovery.reconcile import reconcile
 
     places = load_places(settings, policy)

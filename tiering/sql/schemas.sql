@@ -14,7 +14,7 @@ CREATE TABLE IF NOT EXISTS tiering.journal (
     changed_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
--- The latest high-water mark, if the ledger is in another database (tiering/lifecycle/marks.py).
+-- The latest high-water mark, if the ledger is in another database (tiering/lifecycle/integrity/marks.py).
 CREATE TABLE IF NOT EXISTS tiering.hot_mark (
     only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
     mark     jsonb   NOT NULL

@@ -8,10 +8,10 @@ from typing import Any
 def ask_and_plan(values: dict[str, Any], queries: list[str]) -> dict[str, Any]:
     """Run queries, and plan the moves of the bars."""
     from tests.bench.world import DAY, NOW, opened
-    from tiering.lifecycle import plans
+    from tiering.lifecycle import saved_plans
     from tiering.query.api import query
     from tiering.settings import Settings
 
     with opened(Settings(_env_file=None, **values), DAY) as (stores, dataset):
-        plans.make(stores, [dataset], NOW)
+        saved_plans.make(stores, [dataset], NOW)
         return {"rows": [query(stores, statement).num_rows for statement in queries]}

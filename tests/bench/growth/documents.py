@@ -14,8 +14,8 @@ from tests.bench.ground import Ground
 from tests.bench.growth.cost import cost, in_step, level, unit_counts
 from tests.bench.rows import WITH_MONGO, Group, Row
 from tests.bench.world import NOW, POLICIES, begin, carry_out
-from tiering.lifecycle import install, plans
-from tiering.lifecycle.survey import dataset_named
+from tiering.lifecycle import install, saved_plans
+from tiering.lifecycle.planning.survey import dataset_named
 from tiering.model import Dataset, Span, Transition
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
@@ -44,7 +44,7 @@ def measure(ground: Ground, hours: int) -> dict[str, float]:
             assert query(stores, f"SELECT count(*) AS n FROM {DATASET}")["n"][0].as_py() == hours * EACH + 1
 
         servers = ("postgres", "mongo")
-        found = {PLAN: cost(ground, lambda: plans.make(stores, [dataset], NOW), servers)}
+        found = {PLAN: cost(ground, lambda: saved_plans.make(stores, [dataset], NOW), servers)}
         found[COUNT] = cost(ground, count, servers)
         first, *moves = begin(stores, dataset, Transition.HOT_TO_WARM, most=MOVED + 1)
         carry_out(stores, [first])  # what is done once for all

@@ -24,7 +24,7 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.vault.opening import vault_of
 from tiering.ingest.files.api import load_file
 from tiering.kernels import warm_up
-from tiering.lifecycle import plans
+from tiering.lifecycle import saved_plans
 from tiering.model import Transition, Unit
 from tiering.model.backup import lsn_text
 from tiering.policy.spans import unit_of
@@ -127,7 +127,7 @@ def measure_history(ground: Ground, days: int) -> dict[str, float]:
         asked = ground.child("ask_and_plan", values=as_values(settings), queries=list(queries.values()))
         found["memory"] = asked["rss_mb"]
         found["readers"] = cost(ground, lambda: count_at_once(stores, days * len(SYMBOLS), readers)) / readers
-        found["plan"] = cost(ground, lambda: plans.make(stores, [dataset], NOW))
+        found["plan"] = cost(ground, lambda: saved_plans.make(stores, [dataset], NOW))
         moves = begin(stores, dataset, Transition.HOT_TO_WARM, most=moved + 1)
         carry_out(stores, moves[:1])  # what is done once for all
         found["move"] = cost(ground, lambda: carry_out(stores, moves[1:])) / moved

@@ -24,7 +24,7 @@ from tests.bench.growth.history import write_history
 from tests.bench.rows import Group, Row
 from tests.bench.world import DATASET, DAY, begin, carry_out, opened
 from tiering.ingest.files.api import load_file
-from tiering.lifecycle.lake_file import lake_key
+from tiering.lifecycle.lake.lake_file import lake_key
 from tiering.model import Transition, Unit
 from tiering.stores.lake.tables import StagedCommit
 from tiering.stores.opening import Stores

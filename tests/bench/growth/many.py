@@ -17,8 +17,8 @@ from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, OWNER, opened
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep, group_moves
+from tiering.lifecycle.planning.survey import dataset_named
 from tiering.lifecycle.steps import run_step
-from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset, State, Transition, Unit
 from tiering.policy.spans import unit_of
 from tiering.stores.ledger.objects import ObjectRecord, put_objects

@@ -21,13 +21,13 @@ from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DAY, NOW, POLICIES
 from tiering.ingest.files.api import load_file
 from tiering.kernels import warm_up
-from tiering.lifecycle import plans
+from tiering.lifecycle import saved_plans
 from tiering.model import Dataset, Form
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.opening import Stores, open_stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 
 NAME = "growth_platform"
 ROWS = {kind: f"growth.all_datasets_{kind}_cpu_s" for kind in ("load", "query_count", "plan")}
@@ -54,7 +54,7 @@ def run(ground: Ground) -> Iterator[Row]:
             seconds["load"][dataset.name] = measure(partial(load, ground, stores, dataset, days))
         ground.settle()
         for dataset in datasets:
-            seconds["plan"][dataset.name] = measure(partial(plans.make, stores, [dataset], NOW))
+            seconds["plan"][dataset.name] = measure(partial(saved_plans.make, stores, [dataset], NOW))
             if dataset.form is not Form.FILES:
                 seconds["query_count"][dataset.name] = measure(partial(count, stores, dataset, days))
     ground.drop(NAME)
@@ -78,7 +78,7 @@ def load(ground: Ground, stores: Stores, dataset: Dataset, day_count: int) -> No
 def write_rows(stores: Stores, dataset: Dataset, days: list[datetime], file: Path) -> Path:
     """Write a CSV file with the columns that a table cannot do without."""
     with stores.hot.transaction("describe", dataset.name) as connection:
-        columns = tables.described_columns(connection, tables.hot_parent(dataset))
+        columns = partitions.described_columns(connection, partitions.hot_parent(dataset))
     others = {name: VALUES[kind] for name, kind, is_needed in columns if is_needed and name != dataset.time_column}
     lines = [[dataset.time_column, *others], *([day.isoformat(), *others.values()] for day in days)]
     file.write_text("".join(",".join(line) + "\n" for line in lines))

@@ -21,9 +21,9 @@ from tests.bench.moves import bars
 from tests.bench.rows import Group, Row, alternate, lower
 from tests.bench.world import DATASET, DAY, NOW, OWNER, begin, carry_out, opened
 from tiering.embedded.binaries import find_postgres_bin
-from tiering.lifecycle.columns import record_layout
-from tiering.lifecycle.compact import compact
-from tiering.lifecycle.lake_file import lake_key
+from tiering.lifecycle.lake.lake_file import lake_key
+from tiering.lifecycle.maintenance.compact import compact
+from tiering.lifecycle.schema.columns import record_layout
 from tiering.model import EXACT_COLUMN, Dataset, Tier, Transition, Unit
 from tiering.policy.spans import unit_of
 from tiering.query.api import query

@@ -16,7 +16,7 @@ from tests.bench.growth.queries import fill_lake
 from tests.bench.rows import Group, Row
 from tests.bench.world import DATASET, DAY, OWNER, begin, carry_out, opened
 from tiering.ingest.files.api import load_file
-from tiering.lifecycle.compact import compact
+from tiering.lifecycle.maintenance.compact import compact
 from tiering.lifecycle.plan.compact import SMALL_BYTES
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, Transition

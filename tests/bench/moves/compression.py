@@ -25,7 +25,7 @@ from tiering.policy.parser import parse_policies
 from tiering.policy.spans import unit_of
 from tiering.schemas import shipped_script
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import SESSION, execute, fetch_one, identifier
 from tiering.stores.warm.native import NativeWarm
 from tiering.stores.warm.segments import Segments, write
@@ -144,10 +144,10 @@ def _pack_chunk(connection: Connection, seed: int, minutes: int) -> tuple[int, i
     """Compress one unit as segments and as a chunk; return the chunk's bytes after and before, and both relations."""
     warm, dataset = TimescaleWarm(), _dataset()
     unit = Unit(DATASET, *unit_of(FIRST, DAY))
-    columns = plan_columns(tables.described_columns(connection, tables.hot_parent(dataset)))
+    columns = plan_columns(partitions.described_columns(connection, partitions.hot_parent(dataset)))
     warm.install(connection, dataset, columns)
-    table = tables.hot_partition(unit)
-    tables.create_like(connection, table, tables.hot_parent(dataset), unit, dataset)
+    table = partitions.hot_partition(unit)
+    partitions.create_like(connection, table, partitions.hot_parent(dataset), unit, dataset)
     _insert(connection, table, seed, minutes)
     NativeWarm().install(connection, replace(dataset, name="native"), columns)
     execute(connection, "CREATE TABLE segments (LIKE warm.native_packed INCLUDING ALL)")
@@ -159,7 +159,7 @@ def _pack_chunk(connection: Connection, seed: int, minutes: int) -> tuple[int, i
     packed = warm.compress(connection, dataset, record, unit, columns)
     connection.commit()
     execute(connection, "ANALYZE")
-    relations = [Segments("segments", dataset, columns), identifier(tables.warm_parent(DATASET))]
+    relations = [Segments("segments", dataset, columns), identifier(partitions.warm_parent(DATASET))]
     return warm.size_bytes(connection, dataset, packed), before, relations
 
 

@@ -42,7 +42,7 @@ from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import typed
 from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import copy as pgcopy
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 
 DATABASE = "bench_fidelity"
 OUT = PROJECT / "docs/concepts/fidelity.md"
@@ -212,7 +212,7 @@ def by_table(ground: Ground, directory: Path) -> dict[str, Answers]:
 def by_us(connection: Any, table: str, file: Path) -> str:
     """Take the value through our own copy stage and back into a table like its own; PostgreSQL compares."""
     with connection.cursor() as cursor:
-        columns = plan_columns(tables.described_columns(connection, f"public.{table}"))
+        columns = plan_columns(partitions.described_columns(connection, f"public.{table}"))
         batches = pgcopy.read_batches(connection, sql.Identifier("public", table), columns)
         parquet.write_parquet(batches, columns, ("id",), file)
         cursor.execute(f"CREATE TABLE back (LIKE {table})")

@@ -11,7 +11,7 @@ from statistics import median
 from tests.bench.ground import Ground, lay_out
 from tests.bench.rows import Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, opened
-from tiering.lifecycle import install, plans
+from tiering.lifecycle import install, saved_plans
 from tiering.model import Dataset
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute
@@ -34,7 +34,7 @@ def run(ground: Ground) -> Iterator[Row]:
         took, surveys, memory = [], [], resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         for _ in range(REPEATS + 1):
             began = time.perf_counter()
-            planned = plans.make(stores, [dataset], NOW)
+            planned = saved_plans.make(stores, [dataset], NOW)
             took.append(time.perf_counter() - began)
             surveys.append(planned.survey_seconds)
         (plan,) = planned.plans

@@ -32,8 +32,8 @@ from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.documents import merge as document_merge
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, Policies, State, Tier, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings

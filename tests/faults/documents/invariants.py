@@ -17,7 +17,7 @@ from bson.raw_bson import RawBSONDocument
 from tests.faults.documents.journal import Version, identity, written
 from tests.faults.verdict import Verdict
 from tiering.errors import NotFound
-from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import fetched
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, Tier
 from tiering.query.api import query

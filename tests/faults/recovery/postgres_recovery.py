@@ -41,7 +41,7 @@ from tiering.embedded import Stack
 from tiering.embedded.s3 import BUCKETS, REGION
 from tiering.model.backup import BackupKind, lsn_text
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.postgres.restored import configure_recovery
+from tiering.stores.postgres.restore_settings import configure_recovery
 
 ROWS_PER_ROUND, TARGETS_PER_ROUND = 600, 60
 LIVES_PER_FULL, LIVES_PER_FULL_SYNC = 10, 3

@@ -16,14 +16,14 @@ from tests.faults.tables.grounds import TableGround
 from tests.faults.tables.journal import Key
 from tests.faults.verdict import Verdict
 from tiering.errors import NotFound
-from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import fetched
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span
 from tiering.stores.ledger import units as ledger
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.parquet import file as parquet
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch
 
 DAY = timedelta(days=1)
@@ -38,7 +38,7 @@ class Inspector:
         self.shape = ground.shape
         self._objects: dict[str, Rows] = {}
         with ground.stores.hot.transaction("describe", self.shape.dataset) as connection:
-            self._columns = plan_columns(tables.described_columns(connection, f"hot.{self.shape.dataset}"))
+            self._columns = plan_columns(partitions.described_columns(connection, f"hot.{self.shape.dataset}"))
 
     def look(self) -> Verdict:
         """Read every row that a reader sees now, and compare with the writes acknowledged before."""
@@ -121,7 +121,7 @@ class Inspector:
         attached = {
             name
             for parent in (f"warm.{self.shape.dataset}", f"warm.{self.shape.dataset}_packed")
-            for name in tables.children(connection, parent)
+            for name in partitions.children(connection, parent)
         }
         said = {unit.location for unit in units if unit.tier == "warm"}
         verdict.broken += [f"{name} is attached, not in the ledger" for name in sorted(attached - said)]
@@ -155,7 +155,7 @@ class Inspector:
                 )
             verdict.broken += [f"left over: {name}" for (name,) in left]
         with stores.hot.transaction("look", "hot") as connection:
-            sealed = tables.children(connection, f"hot.{self.shape.dataset}_sealed")
+            sealed = partitions.children(connection, f"hot.{self.shape.dataset}_sealed")
             verdict.broken += [f"still sealed: {name}" for name in sealed]
             ((late,),) = fetch(connection, f"SELECT count(*) FROM hot.{self.shape.dataset}_late")
             verdict.broken += [f"{late} rows still late"] if late else []

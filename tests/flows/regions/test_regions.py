@@ -13,7 +13,7 @@ from prefect import State
 from prefect.client.orchestration import get_client
 from prefect.settings import PREFECT_API_URL, temporary_settings
 
-from deployments.events import emit_alert_events
+from deployments.runtime.events import emit_alert_events
 from flows.regions import ALONE, failback, failover, region_drill, replication
 from tasks.drill import APPROVAL_ATTEMPTS
 from tests.faults.recovery.region_defects import guarded

@@ -9,7 +9,7 @@ import pytest
 
 from tiering.ingest.platform.plan import records
 from tiering.ingest.platform.tables import PART_CHARACTERS, compared, load_wanted
-from tiering.lifecycle.survey import dataset_named
+from tiering.lifecycle.planning.survey import dataset_named
 
 pytestmark = pytest.mark.slow
 

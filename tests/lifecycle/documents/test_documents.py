@@ -15,9 +15,9 @@ from tests.lifecycle.documents.document_world import DocumentWorld, open_documen
 from tests.lifecycle.world import NOW, days_ago
 from tests.seeds import choose_seed
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import unusual_expiry
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.survey import survey
+from tiering.lifecycle.planning.survey import survey
+from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, Tier, Transition
 from tiering.policy.spans import add, unit_of

@@ -11,9 +11,9 @@ from tests.lifecycle.documents.document_world import DocumentWorld, open_documen
 from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.documents import collections as documents
+from tiering.lifecycle.documents import collections
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.work import MoveContext
 from tiering.model import State, Transition
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch
@@ -42,7 +42,7 @@ def sealed(world: DocumentWorld) -> MoveContext:
 
 
 def writing(work: MoveContext) -> Callable[[RawBatch], RawBatch]:
-    return lambda batch: documents.put(work, documents.warm_of(work), batch)
+    return lambda batch: collections.put(work, collections.warm_of(work), batch)
 
 
 def test_source_is_prefetched_by_exactly_one_batch() -> None:

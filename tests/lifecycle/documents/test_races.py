@@ -13,12 +13,12 @@ from tests.lifecycle.documents.document_world import ANCHOR, DocumentWorld, open
 from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.documents import places
+from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
-from tiering.lifecycle.work import MoveContext
 from tiering.model import State, Tier, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -194,7 +194,7 @@ def test_document_that_left_for_another_unit_does_not_block_the_first(world: Doc
     assert lifecycle.run_move(world.stores, first, NOW, "first").state is State.COMMITTED
     assert world.seen() == raw([*here, *there])
     assert world.left(world.hot) == 0
-    assert places.warm(world.stores, world.dataset).count(world.stores.ledger.move(first).unit) == 2
+    assert locations.warm(world.stores, world.dataset).count(world.stores.ledger.move(first).unit) == 2
 
 
 @pytest.mark.slow

@@ -16,8 +16,8 @@ from tests.lifecycle.documents.document_world import DocumentWorld, open_documen
 from tests.lifecycle.world import NOW, days_ago
 from tests.seeds import choose_seed
 from tiering import errors
-from tiering.lifecycle import rehydrate
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, Tier, Transition
 from tiering.model.document_time import time_field

@@ -12,7 +12,7 @@ from tests.lifecycle.documents.document_world import open_documents, raw
 from tests.lifecycle.world import NOW, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.sweep import sweep
-from tiering.lifecycle.undo import return_to_superseded, return_unit
+from tiering.lifecycle.undo.undo_unit import return_to_superseded, return_unit
 from tiering.model import Span, State, Tier, Transition
 from tiering.query.api import query
 from tiering.stores.ledger.move_details import MoveDetails

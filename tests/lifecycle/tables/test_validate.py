@@ -21,7 +21,7 @@ from tiering.lifecycle.tables.warm_to_cold import ExportValidator
 from tiering.model import Dataset, State, Transition
 from tiering.settings import Settings
 from tiering.stores.postgres import copy as pgcopy
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute
 
 SEED = 20240105
@@ -44,7 +44,7 @@ def validate(connection: Connection, of: Dataset) -> tuple[CheckpointReport | No
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_my_temp_schema()::regnamespace::text")
         (schema,) = cursor.fetchone() or ("",)
-    columns = plan_columns(tables.described_columns(connection, f"{schema}.validated"))
+    columns = plan_columns(partitions.described_columns(connection, f"{schema}.validated"))
     precheck = ExportValidator(of, FRIDAY, columns)
     for _ in precheck.passing(pgcopy.read_batches(connection, TABLE, columns, rows_per_batch=100)):
         pass

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.text.difficult import TEXTS, covers
-from tiering.stores.postgres.restored import configure_recovery, remove_restore_settings
+from tiering.stores.postgres.restore_settings import configure_recovery, remove_restore_settings
 
 OWN = "archive_command = 'cp %p /archive'\nwork_mem = '8MB'\n"
 RELEASED = """\
@@ -52,7 +52,7 @@ def test_the_same_values_are_kept_where_no_restore_wrote_them(tmp_path):
     assert file.read_text() == text
 
 
-@covers("tiering/stores/postgres/restored.py:_write")
+@covers("tiering/stores/postgres/restore_settings.py:_write")
 def test_other_settings_are_kept_byte_for_byte(tmp_path):
     file = tmp_path / "postgresql.auto.conf"
     values = [text.encode(errors="replace") for text in TEXTS.values()] + [b"latin-1 \xe4"]

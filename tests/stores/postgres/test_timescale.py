@@ -20,7 +20,7 @@ from tiering.model import Dataset, Span, Tier, Unit
 from tiering.schemas import shipped_script
 from tiering.stores.ledger.columns import WantedColumn, follow
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import SESSION, execute, fetch, fetch_one
 from tiering.stores.warm.native import NativeWarm
 from tiering.stores.warm.timescale import TimescaleWarm, choose_for
@@ -86,7 +86,7 @@ def connection(url: str) -> Iterator[Connection]:
 
 
 def install(connection: Connection, installed: Dataset = BARS) -> None:
-    columns = plan_columns(tables.described_columns(connection, tables.hot_parent(installed)))
+    columns = plan_columns(partitions.described_columns(connection, partitions.hot_parent(installed)))
     WARM.install(connection, installed, columns)
     connection.commit()
 
@@ -94,15 +94,15 @@ def install(connection: Connection, installed: Dataset = BARS) -> None:
 def stage(connection: Connection, of: Unit = DAY, rows: int = DAY_ROWS, seed: int = 7) -> str:
     """Create a write-protected standalone table of bars, as sealing leaves it, and a plain copy for comparison."""
     print(f"seed {seed}")
-    table = tables.hot_partition(of)
-    tables.create_like(connection, table, f"hot.{of.dataset}", of, "ts")
+    table = partitions.hot_partition(of)
+    partitions.create_like(connection, table, f"hot.{of.dataset}", of, "ts")
     made = bars(rows, seed, begin=of.begin, symbols=5)
     with connection.cursor() as cursor:
         pattern = "(" + ", ".join(["%s"] * len(BAR_COLUMNS)) + ")"
         for start in range(0, len(made), 200):  # the WebAssembly server accepts only single-packet messages
             values = b",".join(cursor.mogrify(pattern, row) for row in made[start : start + 200])
             cursor.execute(b"INSERT INTO " + table.encode() + b" VALUES " + values)
-    tables.fence(connection, table)
+    partitions.fence(connection, table)
     execute(connection, f"CREATE TABLE IF NOT EXISTS tiering_stage.expected AS TABLE {table}")
     connection.commit()
     return table
@@ -147,19 +147,19 @@ def test_put_compress_and_take_keep_every_row(connection: Connection) -> None:
     assert differences(connection, record.location, "tiering_stage.expected") == 0
     assert differences(connection, "warm.market_bars", "tiering_stage.expected") == 0
 
-    trash = tables.trash_table(DAY, 1, "warm")
+    trash = partitions.trash_table(DAY, 1, "warm")
     assert WARM.take(connection, BARS, record, trash) == trash
     connection.commit()
     assert count(connection, "warm.market_bars") == 0
     assert differences(connection, trash, "tiering_stage.expected") == 0
-    tables.drop(connection, trash)
+    partitions.drop(connection, trash)
 
 
 def test_a_heap_unit_is_taken_by_detaching_it(connection: Connection) -> None:
     install(connection)
     record = put(connection, rows=100)
     before = fetch(connection, "SELECT %s::regclass::oid", (record.location,))
-    trash = tables.trash_table(DAY, 1, "warm")
+    trash = partitions.trash_table(DAY, 1, "warm")
     WARM.take(connection, BARS, record, trash)
     connection.commit()
     assert fetch(connection, "SELECT %s::regclass::oid", (trash,)) == before, "the same table, not a copy"
@@ -174,17 +174,17 @@ def test_a_taken_unit_can_be_put_back_compressed_and_taken_again(connection: Con
     if compressed:
         compress(connection, record)
     trash, again = (
-        WARM.take(connection, BARS, record, tables.trash_table(DAY, 1, "warm")),
+        WARM.take(connection, BARS, record, partitions.trash_table(DAY, 1, "warm")),
         unit("2024-01-05", generation=2),
     )
     connection.commit()
-    tables.copy_not_null(connection, trash, "warm.market_bars")
+    partitions.copy_not_null(connection, trash, "warm.market_bars")
     record = UnitRecord(again, Tier.WARM, WARM.put(connection, BARS, again, trash), False, 500, 0)
     connection.commit()
     assert differences(connection, "warm.market_bars", "tiering_stage.expected") == 0
-    assert tables.unique_key_covers(connection, record.location, BARS.key)
+    assert partitions.unique_key_covers(connection, record.location, BARS.key)
     compress(connection, record)
-    trash = WARM.take(connection, BARS, record, tables.trash_table(DAY, 2, "warm"))
+    trash = WARM.take(connection, BARS, record, partitions.trash_table(DAY, 2, "warm"))
     assert differences(connection, trash, "tiering_stage.expected") == 0
 
 
@@ -194,11 +194,11 @@ def test_rolled_back_take_restores_every_row(connection: Connection, compressed:
     record = put(connection, rows=500)
     if compressed:
         compress(connection, record)
-    WARM.take(connection, BARS, record, tables.trash_table(DAY, 1, "warm"))
+    WARM.take(connection, BARS, record, partitions.trash_table(DAY, 1, "warm"))
     assert count(connection, "warm.market_bars") == 0
     connection.rollback()
     assert differences(connection, "warm.market_bars", "tiering_stage.expected") == 0
-    assert not tables.exists(connection, tables.trash_table(DAY, 1, "warm"))
+    assert not partitions.exists(connection, partitions.trash_table(DAY, 1, "warm"))
 
 
 def test_rolled_back_put_and_compress_leave_nothing(connection: Connection) -> None:
@@ -210,7 +210,7 @@ def test_rolled_back_put_and_compress_leave_nothing(connection: Connection) -> N
     assert count(connection, table) == 500
     WARM.put(connection, BARS, DAY, table)
     connection.commit()
-    record = UnitRecord(DAY, Tier.WARM, tables.warm_partition(DAY), False, 500, 0)
+    record = UnitRecord(DAY, Tier.WARM, partitions.warm_partition(DAY), False, 500, 0)
     heap = WARM.size_bytes(connection, BARS, record.location)
     WARM.compress(connection, BARS, record, DAY, ())
     connection.rollback()
@@ -244,19 +244,19 @@ def test_next_generation_replaces_a_compressed_one_atomically(connection: Connec
     record = put(connection, rows=500)
     compress(connection, record)
     merged = unit("2024-01-05", generation=2)
-    table = tables.stage_table(merged, "rows")
-    tables.create_like(connection, table, "warm.market_bars", merged, "ts")
+    table = partitions.stage_table(merged, "rows")
+    partitions.create_like(connection, table, "warm.market_bars", merged, "ts")
     execute(connection, f"INSERT INTO {table} SELECT * FROM {record.location}")
     execute(connection, f"INSERT INTO {table} VALUES ('Z','US','1m','2024-01-05',1,1,1,1,1,1,'late')")
     connection.commit()
 
     for end in (connection.rollback, connection.commit):
-        WARM.take(connection, BARS, record, tables.trash_table(DAY, 2, "old"))
-        assert WARM.put(connection, BARS, merged, table) == tables.warm_partition(merged)
+        WARM.take(connection, BARS, record, partitions.trash_table(DAY, 2, "old"))
+        assert WARM.put(connection, BARS, merged, table) == partitions.warm_partition(merged)
         assert count(connection, "warm.market_bars") == 501
         end()
     assert count(connection, "warm.market_bars") == 501
-    assert differences(connection, tables.trash_table(DAY, 2, "old"), "tiering_stage.expected") == 0
+    assert differences(connection, partitions.trash_table(DAY, 2, "old"), "tiering_stage.expected") == 0
 
 
 @pytest.mark.parametrize(
@@ -276,7 +276,9 @@ def test_units_of_any_length_are_one_chunk_each(connection: Connection, length: 
         """SELECT chunk_name, range_start, range_end FROM timescaledb_information.chunks
            WHERE hypertable_schema = 'warm' ORDER BY 2""",
     )
-    assert chunks == [(tables.warm_partition(u).removeprefix("warm."), u.begin, u.end) for u in (first, second)], name
+    assert chunks == [(partitions.warm_partition(u).removeprefix("warm."), u.begin, u.end) for u in (first, second)], (
+        name
+    )
 
 
 def test_row_outside_the_unit_bounds_is_rejected(connection: Connection) -> None:
@@ -287,7 +289,7 @@ def test_row_outside_the_unit_bounds_is_rejected(connection: Connection) -> None
     with pytest.raises(psycopg2.Error, match="violated by some row"):
         WARM.put(connection, BARS, DAY, "tiering_stage.wrong")
     connection.rollback()
-    assert tables.exists(connection, "tiering_stage.wrong")
+    assert partitions.exists(connection, "tiering_stage.wrong")
 
 
 def test_manually_created_chunk_is_not_overwritten(connection: Connection) -> None:
@@ -326,8 +328,8 @@ def test_compression_preserves_difficult_values(connection: Connection) -> None:
     of = replace(BARS, name="torture", key=("symbol", "ts", "source"))
     install(connection, of)
     day = unit("2024-01-05", dataset="torture")
-    table = tables.hot_partition(day)
-    tables.create_like(connection, table, "hot.torture", day, "ts")
+    table = partitions.hot_partition(day)
+    partitions.create_like(connection, table, "hot.torture", day, "ts")
     execute(connection, f"INSERT INTO {table} VALUES {TORTURE}")
     execute(connection, f"CREATE TABLE tiering_stage.expected AS TABLE {table}")
     record = UnitRecord(day, Tier.WARM, WARM.put(connection, of, day, table), False, 5, 0)
@@ -356,7 +358,7 @@ def test_timescale_is_chosen_except_for_existing_native_partitions(connection: C
     install(connection)
     assert isinstance(choose_for(connection, BARS), TimescaleWarm)
     other = replace(BARS, name="index_bars")
-    columns = plan_columns(tables.described_columns(connection, "hot.index_bars"))
+    columns = plan_columns(partitions.described_columns(connection, "hot.index_bars"))
     NativeWarm().install(connection, other, columns)
     assert isinstance(choose_for(connection, other), NativeWarm)
 

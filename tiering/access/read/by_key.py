@@ -27,8 +27,8 @@ from tiering.access.metrics import ClientMetrics
 from tiering.access.plan.calendars import local_date
 from tiering.access.plan.freshness import PHASE_SECONDS, ExchangePhase, jittered, time_to_live
 from tiering.access.plan.keys import ROW, Key, market_of
-from tiering.access.read.flight import LoadResult, SharedLoad, SharedLoads
-from tiering.access.read.reads import ReadLog, reading_as
+from tiering.access.read.read_log import ReadLog, reading_as
+from tiering.access.read.single_flight import LoadResult, SharedLoad, SharedLoads
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.connection import CALL_SECONDS
 from tiering.access.stores.cache.entries import (

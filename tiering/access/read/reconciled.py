@@ -1,6 +1,6 @@
 """Refuse a range read that could be short because a store was restored or the policy was edited.
 
-The rules are those of lifecycle/marks.py and lifecycle/definitions/check.py.
+The rules are those of lifecycle/integrity/marks.py and lifecycle/definitions/check.py.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from datetime import datetime
 from tiering import errors
 from tiering.access.client import Access
 from tiering.access.opening import open_access
-from tiering.access.plan import warming as plan
+from tiering.access.plan import warming
 from tiering.access.plan.calendars import sessions_for
 from tiering.access.plan.keys import KINDS, Key, market_of, parse_key
 from tiering.access.plan.warming import Mode, WarmingCandidate, WarmingChoice
@@ -116,7 +116,7 @@ def warm_market(
     if not trading_datasets(policies, DATASET_OF.values()):
         return WarmingResult(market, mode, now, "warming loads trading data, and the policy has no such dataset")
     sessions = sessions_for(market, now)  # takes a second, so it runs before the event loop starts
-    if not any_day and (closed := plan.closed(market, sessions, now)):
+    if not any_day and (closed := warming.closed(market, sessions, now)):
         return WarmingResult(market, mode, now, closed)
     if settings.redis_url is None:
         hint = "Set it to the Redis that the applications use."
@@ -161,11 +161,11 @@ class WarmingRun:
     def choose(self) -> tuple[list[WarmingChoice], list[WarmingChoice]]:
         """Choose among the remaining candidates, using the sizes measured so far."""
         left = self.budget - self.added
-        return plan.choose(self.todo.values(), self.free_bytes, left, plan.mean_sizes(self.measured))
+        return warming.choose(self.todo.values(), self.free_bytes, left, warming.mean_sizes(self.measured))
 
     def next_round(self, taken: Sequence[WarmingChoice]) -> list[WarmingChoice]:
         """Choose the next batch."""
-        return plan.next_round(taken, self.budget - self.added, plan.mean_sizes(self.measured), ROUND)
+        return warming.next_round(taken, self.budget - self.added, warming.mean_sizes(self.measured), ROUND)
 
     def note(self, candidate: WarmingCandidate, entry: CacheEntryInfo) -> None:
         """Record a candidate's entry after the attempt to load it."""
@@ -201,12 +201,12 @@ async def find_candidates(
         StoreUnavailable: Redis or PostgreSQL does not respond.
     """
     free_bytes = {
-        memory.server: plan.free_bytes(memory.used_bytes, memory.limit_bytes, memory.cold_share)
+        memory.server: warming.free_bytes(memory.used_bytes, memory.limit_bytes, memory.cold_share)
         for memory in await read_memory(access.cache)
     }
     heat = HeatCounters(settings.redis_url, timeout_seconds=HEAT_SECONDS)
     present = set(trading_datasets(access.policies, (*TABLES, *DATASET_OF.values())))
-    skipped = set() if "prefs" in plan.LOADS[mode].kinds else {"user_activity"}  # the largest of the tables
+    skipped = set() if "prefs" in warming.LOADS[mode].kinds else {"user_activity"}  # the largest of the tables
     try:
         interest, note = await find_interest(access.hot, heat, market, now, present - skipped)
     finally:
@@ -215,9 +215,9 @@ async def find_candidates(
     unpredicted = "" if predicted else "no key is predicted: there is no model, or no prediction is likely enough"
     notes = (sessions.gap(now) if sessions else "", note, unpredicted)
     run = WarmingRun(market, mode, now, settings.warming_bytes_max, free_bytes, tuple(filter(None, notes)))
-    for wanted in plan.wanted_keys(mode, market, plan.days_of(mode, market, sessions, now), interest):
+    for wanted in warming.wanted_keys(mode, market, warming.days_of(mode, market, sessions, now), interest):
         key = _KINDS[wanted.kind].key(*wanted.parts)
-        run.add_candidate(key, plan.probability_of(wanted.reads, access.lifetime(key)), wanted.why)
+        run.add_candidate(key, warming.probability_of(wanted.reads, access.lifetime(key)), wanted.why)
     for prediction in predicted:
         key_read = parse_key(prediction.key)
         if key_read is not None and key_read.kind.source and market_of(key_read) in ("", market):

@@ -1,4 +1,4 @@
-"""Write rows of old units directly to the lake (lifecycle/backfill.py), and invalidate their cache keys."""
+"""Write rows of old units directly to the lake (lifecycle/maintenance/backfill.py), and invalidate their cache keys."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tiering.access.directory import DatasetDirectory, TableShape, missing_key
 from tiering.access.invalidation import affected_key_texts
 from tiering.access.metrics import ClientMetrics
 from tiering.access.stores.cache.client import CacheClient
-from tiering.lifecycle.backfill import backfill
+from tiering.lifecycle.maintenance.backfill import backfill
 from tiering.model import Dataset
 from tiering.stores.postgres.copy.text import encode_rows
 

@@ -31,7 +31,7 @@ from tiering.policy.instants import parse_instant
 from tiering.policy.usage import files_named
 from tiering.settings import ENV_FILE, Settings, read_policies, read_text
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.servers.shapes import postgres_shape
+from tiering.stores.servers.schema_shapes import postgres_shape
 from tiering.stores.temporary import temporary_directory
 
 CONFIGURATION_FILES = (

@@ -38,7 +38,7 @@ from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.server.connection import MongoServer, with_database
 from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.servers.heartbeat import COLLECTION, MongoBeats
-from tiering.stores.servers.shapes import mongo_shape
+from tiering.stores.servers.schema_shapes import mongo_shape
 
 BEATS_MAX = 200_000
 LAG_FACTOR = 4

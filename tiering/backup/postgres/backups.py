@@ -46,9 +46,9 @@ from tiering.model.text import plural
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.restored import mark_as_replacement
+from tiering.stores.postgres.restore_settings import mark_as_replacement
 from tiering.stores.servers.heartbeat import PostgresBeats
-from tiering.stores.servers.shapes import postgres_shape
+from tiering.stores.servers.schema_shapes import postgres_shape
 
 log = logging.getLogger(__name__)
 

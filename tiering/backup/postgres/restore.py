@@ -31,7 +31,7 @@ from tiering.backup.stores.postgres.programs import PgTools, configure_libraries
 from tiering.backup.stores.postgres.tablespaces import redirect_tablespaces
 from tiering.errors import AlreadyExists, NotFound, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoreName, lsn_number, lsn_text
-from tiering.stores.postgres.restored import allow_in_place_tablespaces, configure_recovery
+from tiering.stores.postgres.restore_settings import allow_in_place_tablespaces, configure_recovery
 from tiering.stores.servers.scratch import ScratchServer
 from tiering.stores.temporary import temporary_directory
 

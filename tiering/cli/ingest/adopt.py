@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Json, actor, instant
 from tiering.context import opened
 from tiering.model.text import format_bytes
@@ -53,7 +53,7 @@ def survey(platform: Source = None, as_json: Json = False) -> None:
     from tiering.ingest.platform import reading
 
     began = time.monotonic()
-    with _connect(platform) as source, out.progress("reading") as advance:
+    with _connect(platform) as source, output.progress("reading") as advance:
         found, counts = reading.survey(source, advance)
     size_bytes = sum(one.size_bytes for one in found)
     estimate = reading.estimate_copy(size_bytes, time.monotonic() - began)
@@ -66,8 +66,8 @@ def survey(platform: Source = None, as_json: Json = False) -> None:
     heads = ["collection", "documents", "size", "dataset", "why not converted"]
     document = {"collections": found, "adopted": counts, "estimate": estimate}
     needs = [(f"{estimate.seconds / 60:,.0f} min", format_bytes(estimate.size_bytes))]
-    needed = out.Table("estimate for a copy", ["time", "disk space in the hot tier"], needs)
-    out.emit(document, as_json, out.Table("source database", heads, rows), flaws_table(counts), needed)
+    needed = output.Table("estimate for a copy", ["time", "disk space in the hot tier"], needs)
+    output.emit(document, as_json, output.Table("source database", heads, rows), flaws_table(counts), needed)
 
 
 @app.command()
@@ -110,13 +110,13 @@ def follow(
         api.make_ready(stores)
         while True:
             try:
-                with out.progress("following") as advance:
+                with output.progress("following") as advance:
                     done = api.follow_once(stores, source, advance)
-                out.emit_text(done, as_json, str(done), wrap=True)
+                output.emit_text(done, as_json, str(done), wrap=True)
             except errors.TransientError as exc:
                 if once:
                     raise
-                out.note(f"{exc} Retrying in the next round.")
+                output.note(f"{exc} Retrying in the next round.")
             if once or stop.wait(every):
                 break
 
@@ -129,7 +129,7 @@ def _until_signalled() -> Iterator[threading.Event]:
     def handle(number: int, _frame: object) -> None:
         stop.set()
         signal.signal(number, signal.default_int_handler)
-        out.note("Stopping after this round. Press Ctrl-C again to stop now; no data will be lost.")
+        output.note("Stopping after this round. Press Ctrl-C again to stop now; no data will be lost.")
 
     before = {number: signal.signal(number, handle) for number in (signal.SIGTERM, signal.SIGINT)}
     try:
@@ -150,7 +150,7 @@ def verify(platform: Source = None, as_json: Json = False) -> None:
         tiering adopt verify ../TradingAgents-CN/.env
     """
     if not _run(platform, as_json, is_copy=False):
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)
 
 
 @app.command()
@@ -166,15 +166,15 @@ def restore(platform: Source = None, as_json: Json = False) -> None:
     from tiering.ingest.platform import api
 
     limit_heaps()
-    with _connect(platform) as target, opened() as stores, out.progress("restoring") as advance:
+    with _connect(platform) as target, opened() as stores, output.progress("restoring") as advance:
         done = api.restore(stores, target, instant(None), advance)
     rows = [(one.namespace, one.kind, one.documents, one.indexes, one.missing, "; ".join(one.problems)) for one in done]
     heads = ["name", "kind", "documents", "indexes", "missing", "problems"]
     is_complete = not any(one.missing or one.problems for one in done)
-    out.emit({"collections": done, "complete": is_complete}, as_json, out.Table("restored", heads, rows))
+    output.emit({"collections": done, "complete": is_complete}, as_json, output.Table("restored", heads, rows))
     if not is_complete:
-        out.note("The restore is incomplete; see docs/guides/adopting.md#restoring-the-platforms-database.")
-        raise typer.Exit(out.DIFFERENCES)
+        output.note("The restore is incomplete; see docs/guides/adopting.md#restoring-the-platforms-database.")
+        raise typer.Exit(output.DIFFERENCES)
 
 
 @app.command()
@@ -194,13 +194,13 @@ def rederive(
     from tiering.ingest.platform.rederive import rederive
 
     limit_heaps()
-    with _connect(platform) as source, opened() as stores, out.progress("converting") as advance:
+    with _connect(platform) as source, opened() as stores, output.progress("converting") as advance:
         if not dry_run:
             api.make_ready(stores)
         found, deleted = rederive(stores, source, instant(None), actor(), advance, is_dry=dry_run)
     rows = [(d.dataset, d.row_count, f"tiering undo --delete {d.number}" if d.number else "") for d in deleted]
-    wrong = out.Table("rows to delete" if dry_run else "deleted rows", ["dataset", "rows", "to undo"], rows)
-    out.emit({"datasets": found, "deleted": deleted}, as_json, datasets_table(found), wrong)
+    wrong = output.Table("rows to delete" if dry_run else "deleted rows", ["dataset", "rows", "to undo"], rows)
+    output.emit({"datasets": found, "deleted": deleted}, as_json, datasets_table(found), wrong)
 
 
 @app.command()
@@ -216,11 +216,11 @@ def switch(platform: Source = None, at: At = None, as_json: Json = False) -> Non
 
     limit_heaps()
     now = instant(at)
-    with _connect(platform) as source, opened() as stores, out.progress("switching") as advance:
+    with _connect(platform) as source, opened() as stores, output.progress("switching") as advance:
         api.make_ready(stores)
         done, found = api.switch(stores, source, now, advance)
     tables = [datasets_table(found)] if found else []
-    out.emit({"switched_at": done.at, "datasets": found}, as_json, *tables, out.record("", {"cutover": done.at}))
+    output.emit({"switched_at": done.at, "datasets": found}, as_json, *tables, output.record("", {"cutover": done.at}))
 
 
 @app.command()
@@ -237,9 +237,9 @@ def back(platform: Source = None, as_json: Json = False) -> None:
 
     with _connect(platform) as source, opened() as stores:
         done, since = api.go_back(stores, source)
-    rows = out.Table("rows that the platform does not have", ["dataset", "rows since the cutover"], since.items())
+    rows = output.Table("rows that the platform does not have", ["dataset", "rows since the cutover"], since.items())
     document = {"switched_at": done.at, "rows_since": since}
-    out.emit(document, as_json, rows, out.record("", {"cutover": done.at}))
+    output.emit(document, as_json, rows, output.record("", {"cutover": done.at}))
 
 
 def _connect(platform: str | None) -> closing[PlatformServer]:
@@ -263,7 +263,7 @@ def _run(platform: str | None, as_json: bool, *, is_copy: bool, is_replaced: boo
 
     limit_heaps()
     title = "copying" if is_copy else "comparing"
-    with _connect(platform) as source, opened() as stores, out.progress(title) as advance:
+    with _connect(platform) as source, opened() as stores, output.progress(title) as advance:
         if is_copy:
             api.make_ready(stores)
             found, counts = api.copy(stores, source, advance, is_replaced=is_replaced)
@@ -272,30 +272,30 @@ def _run(platform: str | None, as_json: bool, *, is_copy: bool, is_replaced: boo
         findings = [] if is_copy else checks.check(stores, source, advance)
         past_retention = past_retention_after_copy(stores, found)
     rows = [(one.dataset, one.problem, one.count, "; ".join(one.examples)) for one in findings]
-    failed = [out.Table("failed checks", ["dataset", "problem", "cases", "examples"], rows)] if rows else []
+    failed = [output.Table("failed checks", ["dataset", "problem", "cases", "examples"], rows)] if rows else []
     document = {"datasets": found, "collections": counts} | ({} if is_copy else {"findings": findings})
-    out.emit(
+    output.emit(
         document | {"past_retention": past_retention}, as_json, datasets_table(found), flaws_table(counts), *failed
     )
-    out.notes(past_retention)
+    output.notes(past_retention)
     return not findings and not any(one.missing or one.different for one in found)
 
 
 def past_retention_after_copy(stores: Stores, found: list[ComparisonResult]) -> list[PastRetention]:
     """List the rows past their retention in the datasets that were copied into."""
-    from tiering.lifecycle.past_retention import find_past_retention
+    from tiering.lifecycle.retention.past_retention import find_past_retention
 
     names = {compared.dataset for compared in found}
     return find_past_retention(stores, (d for d in stores.policies.datasets if d.name in names), instant(None))
 
 
-def datasets_table(found: list[ComparisonResult]) -> out.Table:
+def datasets_table(found: list[ComparisonResult]) -> output.Table:
     """Tabulate the expected, written, missing and different rows of each dataset."""
     rows = [(one.dataset, one.expected, one.written, one.missing, one.different) for one in found]
-    return out.Table("datasets", ["dataset", "expected", "written now", "missing", "different"], rows)
+    return output.Table("datasets", ["dataset", "expected", "written now", "missing", "different"], rows)
 
 
-def flaws_table(counts: list[ConversionCounts]) -> out.Table:
+def flaws_table(counts: list[ConversionCounts]) -> output.Table:
     """Tabulate the invalid documents and how they were handled."""
     rows = [(count.collection, text, number, "repaired") for count in counts for text, number in count.mended.items()]
     rows += [(count.collection, "duplicate", count.twice, "kept once") for count in counts if count.twice]
@@ -308,4 +308,4 @@ def flaws_table(counts: list[ConversionCounts]) -> out.Table:
         for count in counts
         if count.omitted
     ]
-    return out.Table("invalid documents", ["collection", "problem", "documents", "result"], rows)
+    return output.Table("invalid documents", ["collection", "problem", "documents", "result"], rows)

@@ -94,7 +94,7 @@ def load(
     from tiering.ingest.files.plan.values import parse_notation
     from tiering.ingest.files.plan.zones import require_zone
     from tiering.ingest.platform.detect import collections_in
-    from tiering.lifecycle.past_retention import find_past_retention
+    from tiering.lifecycle.retention.past_retention import find_past_retention
 
     limit_heaps()
     is_zone_given, is_dataset_given = (_is_given(context, name) for name in ("zone", "dataset"))

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Json, OneDataset, actor, instant
 from tiering.context import opened, select_datasets
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.compact import CompactionResult
+    from tiering.lifecycle.maintenance.compact import CompactionResult
     from tiering.stores.ledger.objects import ObjectRecord
 
 lake_app = typer.Typer(
@@ -40,7 +40,7 @@ def list_tables(as_json: Json = False) -> None:
     with opened() as stores:
         locations = {name: stores.lake.metadata_location(name) for name in stores.lake.datasets()}
     rows = [{"table": name, "metadata": location} for name, location in locations.items()]
-    out.emit({"tables": rows}, as_json, out.Table("", ["table", "metadata"], locations.items()))
+    output.emit({"tables": rows}, as_json, output.Table("", ["table", "metadata"], locations.items()))
 
 
 @lake_app.command("register")
@@ -64,7 +64,7 @@ def register(
         locations = {name: stores.lake.metadata_location(name) for name in stores.lake.datasets()}
         done = register_tables(catalog, namespace, locations)
     rows = [{"table": name, "result": result} for name, result in done.items()]
-    out.emit({"catalog": catalog, "tables": rows}, as_json, out.Table("", ["table", "result"], done.items()))
+    output.emit({"catalog": catalog, "tables": rows}, as_json, output.Table("", ["table", "result"], done.items()))
 
 
 def compact(
@@ -80,8 +80,8 @@ def compact(
         tiering compact --dry-run
         tiering compact --dataset social_posts
     """
-    from tiering.lifecycle import compact as ops
-    from tiering.lifecycle import marks
+    from tiering.lifecycle.integrity import marks
+    from tiering.lifecycle.maintenance import compact
 
     joined: list[CompactionResult] = []
     problems: list[errors.TieringError] = []
@@ -90,7 +90,7 @@ def compact(
             marks.warn_if_diverged(stores)
         for target in select_datasets(stores.policies, dataset):
             try:
-                joined += ops.compact(stores, target, actor(), dry_run=dry_run)
+                joined += compact.compact(stores, target, actor(), dry_run=dry_run)
             except errors.TieringError as exc:
                 problems.append(exc)
     heads = ["dataset", "from", "to", "files", "rows", "size", "new size"]
@@ -101,8 +101,8 @@ def compact(
         rows.append((group.dataset, *days, group.files, group.row_count, *sizes))
     document = {"dry_run": dry_run, "joined": joined, "failed": [str(problem) for problem in problems]}
     title = "would compact" if dry_run else "compacted"
-    out.emit(document, as_json, out.Table(title, heads, rows))
-    out.exit_on_problems(problems)
+    output.emit(document, as_json, output.Table(title, heads, rows))
+    output.exit_on_problems(problems)
 
 
 @objects_app.command("list")
@@ -136,14 +136,14 @@ def restore(
     Examples:
         tiering objects restore --dataset chart_images --to 2024-02-01T00:00Z
     """
-    from tiering.lifecycle import deep_archive as ops
+    from tiering.lifecycle.lake import deep_archive
 
     if not dataset and not prefix:
         hint = "Give --dataset or --prefix: restores are billed per gigabyte."
         raise errors.PermanentError("request restore", "everything", "no objects were selected", hint)
     records = _find_objects(dataset, prefix, begin, end)
     with opened() as stores:
-        requested = ops.request(stores, records, instant(at), actor(), days=days, speed=speed)
+        requested = deep_archive.request(stores, records, instant(at), actor(), days=days, speed=speed)
     _show(requested, as_json, f"restores requested among {plural(len(records), 'object')}")
 
 
@@ -154,24 +154,24 @@ def status(dataset: OneDataset = None, prefix: _Prefix = "", at: At = None, as_j
     Examples:
         tiering objects status --dataset chart_images
     """
-    from tiering.lifecycle import deep_archive as ops
+    from tiering.lifecycle.lake import deep_archive
 
     with opened() as stores:
-        changes = ops.poll(stores, instant(at), actor(), dataset=dataset)
+        changes = deep_archive.poll(stores, instant(at), actor(), dataset=dataset)
     for change in changes:
-        out.note(f"{change.record.location}: {change.record.restore_state.value.lower() or 'archived again'}")
+        output.note(f"{change.record.location}: {change.record.restore_state.value.lower() or 'archived again'}")
     records = [record for record in _find_objects(dataset, prefix, None, None) if record.restore_state.value]
     _show(records, as_json, "restores")
 
 
 def _find_objects(dataset: str | None, prefix: str, begin: str | None, end: str | None) -> list[ObjectRecord]:
-    from tiering.lifecycle import deep_archive as ops
-    from tiering.lifecycle.survey import dataset_named
+    from tiering.lifecycle.lake import deep_archive
+    from tiering.lifecycle.planning.survey import dataset_named
 
     first, last = (instant(text, option) if text else None for text, option in ((begin, "--from"), (end, "--to")))
     with opened() as stores:
         chosen = dataset_named(stores, dataset) if dataset else None
-        return ops.find(stores, dataset=chosen, begin=first, end=last, prefix=prefix)
+        return deep_archive.find(stores, dataset=chosen, begin=first, end=last, prefix=prefix)
 
 
 def _show(records: Sequence[ObjectRecord], as_json: bool, title: str) -> None:
@@ -191,4 +191,4 @@ def _show(records: Sequence[ObjectRecord], as_json: bool, title: str) -> None:
     ]
     heads = ["object", "dataset", "class", "bytes", "created", "restore", "expected", "until"]
     rows = [[value for key, value in fields.items() if key != "begin"] for fields in objects]
-    out.emit({"objects": objects}, as_json, out.Table(title, heads, rows, ["dataset", "created"]))
+    output.emit({"objects": objects}, as_json, output.Table(title, heads, rows, ["dataset", "created"]))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Class, Json, Yes, actor, confirm_future, instant
 from tiering.context import lint_policies, load_policies, opened, select_datasets
 from tiering.model import Form, TimeFormat
@@ -43,8 +43,10 @@ def install(
     """
     from tiering.backup import location
     from tiering.backup.api import backed_up_stores
-    from tiering.lifecycle import creation, erased, holds, unusual_expiry
-    from tiering.lifecycle import install as ops
+    from tiering.lifecycle import install
+    from tiering.lifecycle.compliance import erased, holds
+    from tiering.lifecycle.retention import unusual_expiry
+    from tiering.lifecycle.schema import creation
     from tiering.settings import load_settings
 
     now = instant(at)
@@ -53,7 +55,7 @@ def install(
         datasets = select_datasets(stores.policies, data_class=data_class) if data_class else moving
         creation.require_sources(stores, datasets)
         creation.require_own_stores(stores)
-        ops.install_tables(stores)
+        install.install_tables(stores)
         creation.create_buckets(stores, enables_lock=enables_lock)
         if backed_up_stores(settings := load_settings()):
             location.create_bucket(settings)
@@ -62,13 +64,13 @@ def install(
         erased.synchronize(stores)
         rows = []
         for dataset in datasets:
-            columns = ops.install_dataset(stores, dataset)
-            ops.evolve_lake_table(stores, dataset)
+            columns = install.install_dataset(stores, dataset)
+            install.evolve_lake_table(stores, dataset)
             unusual_expiry.note_retention(stores, dataset)
-            adopted = ops.prepare_units(stores, dataset, now)
+            adopted = install.prepare_units(stores, dataset, now)
             rows.append({"dataset": dataset.name, "columns": len(columns), "units_adopted": len(adopted)})
-    table = out.Table("installed", ["dataset", "columns", "units adopted"], map(dict.values, rows))
-    out.emit({"installed": rows}, as_json, table)
+    table = output.Table("installed", ["dataset", "columns", "units adopted"], map(dict.values, rows))
+    output.emit({"installed": rows}, as_json, table)
 
 
 def fsck(
@@ -85,11 +87,11 @@ def fsck(
         tiering fsck
         tiering fsck --deep --json
     """
-    from tiering.lifecycle import fsck as ops
+    from tiering.lifecycle import fsck
 
     now = instant(at)
-    with opened() as stores, out.progress("checking") as advance:
-        checked = ops.fsck(stores, now, deep=deep, progress=lambda subject, done, total: advance(1, subject, total))
+    with opened() as stores, output.progress("checking") as advance:
+        checked = fsck.fsck(stores, now, deep=deep, progress=lambda subject, done, total: advance(1, subject, total))
         if deep and checked.is_complete:
             from tiering.query.reused_keys import find_reused_keys
 
@@ -100,11 +102,11 @@ def fsck(
     ]
     counts = f"{plural(checked.units, 'unit')}, {plural(checked.objects, 'object')} and {plural(checked.rows, 'row')}"
     cells = [list(row.values())[:4] for row in rows]
-    table = out.Table(f"checked {counts}; findings", ["code", "subject", "finding", "remedy"], cells)
+    table = output.Table(f"checked {counts}; findings", ["code", "subject", "finding", "remedy"], cells)
     document = {"clean": checked.is_clean, "units": checked.units, "objects": checked.objects, "rows": checked.rows}
-    out.emit(document | {"findings": rows}, as_json, table)
+    output.emit(document | {"findings": rows}, as_json, table)
     if not checked.is_clean:
-        raise typer.Exit(out.DIFFERENCES if checked.is_complete else out.FAILED)
+        raise typer.Exit(output.DIFFERENCES if checked.is_complete else output.FAILED)
 
 
 def sweep(
@@ -128,9 +130,9 @@ def sweep(
         tiering sweep
         tiering sweep --accept-expiry index_bars
     """
-    from tiering.lifecycle import sweep as ops
-    from tiering.lifecycle import unusual_expiry
-    from tiering.lifecycle.survey import dataset_named
+    from tiering.lifecycle import sweep
+    from tiering.lifecycle.planning.survey import dataset_named
+    from tiering.lifecycle.retention import unusual_expiry
 
     now = instant(at)
     if dry_run and accept_expiry is not None:
@@ -138,18 +140,20 @@ def sweep(
     with opened() as stores:
         if accept_expiry is not None:
             count = unusual_expiry.accept(stores, dataset_named(stores, accept_expiry), actor())
-            out.note(f"Accepted the expiry of {plural(count, 'unit')}; the undo window alone applies to them now.")
-        confirm_future(now, yes or dry_run, "Delete", lambda: _deleted(ops.sweep(stores, now, "", dry_run=True), True))
-        swept = ops.sweep(stores, now, actor(), dry_run=dry_run)
+            output.note(f"Accepted the expiry of {plural(count, 'unit')}; the undo window alone applies to them now.")
+        confirm_future(
+            now, yes or dry_run, "Delete", lambda: _deleted(sweep.sweep(stores, now, "", dry_run=True), True)
+        )
+        swept = sweep.sweep(stores, now, actor(), dry_run=dry_run)
     kept = [(s.store, s.location, s.reason.removeprefix("kept: ")) for s in swept if s.is_kept]
-    tables = [out.Table(f"kept ({len(kept):,})", ["store", "location", "reason"], kept)] if kept else []
-    out.emit({"now": now, "dry_run": dry_run, "swept": swept}, as_json, _deleted(swept, dry_run), *tables)
+    tables = [output.Table(f"kept ({len(kept):,})", ["store", "location", "reason"], kept)] if kept else []
+    output.emit({"now": now, "dry_run": dry_run, "swept": swept}, as_json, _deleted(swept, dry_run), *tables)
 
 
-def _deleted(swept: Sequence[SweepResult], dry_run: bool) -> out.Table:
+def _deleted(swept: Sequence[SweepResult], dry_run: bool) -> output.Table:
     rows = [(s.store, s.location, format_bytes(s.size_bytes), s.reason) for s in swept if not s.is_kept]
     title = f"{'would delete' if dry_run else 'deleted'}{f' ({len(rows):,})' if rows else ''}"
-    return out.Table(title, ["store", "location", "size", "reason"], rows)
+    return output.Table(title, ["store", "location", "size", "reason"], rows)
 
 
 @policies_app.command("lint")
@@ -197,16 +201,16 @@ def policies_lint(
     ]
     heads = list(rows[0]) if rows else ["dataset"]
     title = f"{file} has {plural(problems, 'problem')}" if problems else f"{file} is valid"
-    table = out.Table(title, heads, map(dict.values, rows), ["class", "unit"], keep_empty=True)
+    table = output.Table(title, heads, map(dict.values, rows), ["class", "unit"], keep_empty=True)
     formats = {d.name: str(d.time_format) for d in policies.datasets if d.form is Form.DOCUMENTS}
     document = {"file": file, "version": policies.version, "datasets": rows, "time_formats": formats}
-    out.emit(document | {"findings": findings, "problems": problems}, as_json, table)
+    output.emit(document | {"findings": findings, "problems": problems}, as_json, table)
     for finding in findings:
-        out.note(f"{finding.severity}: {finding.key}: {finding.text}. {finding.remedy}")
+        output.note(f"{finding.severity}: {finding.key}: {finding.text}. {finding.remedy}")
     if not as_json and (dated := [name for name, one in formats.items() if one == TimeFormat.DATE]):
-        out.note(
+        output.note(
             f"Only BSON dates count as times in {plural(len(dated), 'dataset')} of documents. Where times are numbers "
             "or ISO text, set `time_format`; `tiering doctor` finds such documents."
         )
     if problems:
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Json, OneDataset, Yes, actor, confirm_future, instant, parse_unit
 from tiering.context import opened, select_datasets
 from tiering.model import State, Transition
@@ -18,7 +18,7 @@ from tiering.model.text import format_bytes
 from tiering.policy.spans import add, parse_span
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.rehydrate import RehydrationResult
+    from tiering.lifecycle.maintenance.rehydrate import RehydrationResult
     from tiering.model import Dataset, Receipt
     from tiering.stores.opening import Stores
 
@@ -76,21 +76,21 @@ def run(
         "warnings": warnings,
     }
     title = f"{transition} moves at {now:%Y-%m-%d %H:%M}Z"
-    out.emit(document, as_json, out.Table(title, heads, rows, ["seconds", "size"]))
+    output.emit(document, as_json, output.Table(title, heads, rows, ["seconds", "size"]))
     for warning in warnings:
-        out.note(f"WARNING: {warning}")
+        output.note(f"WARNING: {warning}")
     for receipt in receipts:
         if receipt.problem:
             hint = f"HINT: `tiering release {receipt.unit.name}`."
-            out.note(f"{receipt.unit} is {receipt.state}: {receipt.problem}. {hint}")
-    out.exit_on_problems(dict.fromkeys(map(str, problems)))  # a missing server is the same error for each dataset
+            output.note(f"{receipt.unit} is {receipt.state}: {receipt.problem}. {hint}")
+    output.exit_on_problems(dict.fromkeys(map(str, problems)))  # a missing server is the same error for each dataset
     if any(receipt.state is State.QUARANTINED for receipt in receipts):
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)
 
 
-def _expiring(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> out.Table:
+def _expiring(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> output.Table:
     """List the units that would expire. A dataset that cannot be planned now is listed too, as it may be later."""
-    from tiering.lifecycle.survey import plan_dataset
+    from tiering.lifecycle.planning.survey import plan_dataset
 
     rows: list[tuple[object, ...]] = []
     for dataset in datasets:
@@ -99,7 +99,7 @@ def _expiring(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> out
             rows += [(move.unit.name, move.row_count, format_bytes(move.size_bytes)) for move in moves]
         except errors.TieringError as exc:
             rows.append((f"{dataset.name}: {exc.cause}", None, None))
-    return out.Table("would expire", ["unit", "rows", "size"], rows)
+    return output.Table("would expire", ["unit", "rows", "size"], rows)
 
 
 def _run_dataset(
@@ -115,8 +115,9 @@ def _run_dataset(
     A move that another run has leased is reported, but is not a problem. Returns the warning of an unusual expiry.
     """
     from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle import install, unusual_expiry
+    from tiering.lifecycle import install
     from tiering.lifecycle.plan.moves import rounds_of
+    from tiering.lifecycle.retention import unusual_expiry
     from tiering.settings import load_settings
 
     install.install_dataset(stores, dataset)
@@ -129,12 +130,12 @@ def _run_dataset(
         for stay in plan.stays:
             for reason in stay.reasons:
                 if reason.code == "leased":
-                    out.note(f"{stay.unit}: {reason.text}")
+                    output.note(f"{stay.unit}: {reason.text}")
         ids = lifecycle.begin_moves(stores, plan)
-        with out.progress(f"{transitions[0]} {dataset.name}", len(ids)) as advance:
+        with output.progress(f"{transitions[0]} {dataset.name}", len(ids)) as advance:
             for result in lifecycle.run_in_groups(stores, plan.moves, ids, now, actor(), lanes):
                 if isinstance(result, errors.LeaseHeld):
-                    out.note(str(result))
+                    output.note(str(result))
                 elif isinstance(result, errors.TieringError):
                     problems.append(result)
                 else:
@@ -165,12 +166,12 @@ def release(
         if stores.policies.dataset(unit):
             records = lifecycle.release_all(stores, unit, actor(), reason.strip())
             rows = [{"unit": str(one.unit), "transition": one.transition, "state": one.state} for one in records]
-            table = out.Table("released", ["unit", "transition", "state"], [r.values() for r in rows])
-            out.emit({"dataset": unit, "released": rows, "forced": force}, as_json, table)
+            table = output.Table("released", ["unit", "transition", "state"], [r.values() for r in rows])
+            output.emit({"dataset": unit, "released": rows, "forced": force}, as_json, table)
             return
         record = lifecycle.release(stores, parse_unit(stores, unit), actor(), reason.strip())
     document = {"unit": str(record.unit), "transition": record.transition, "state": record.state, "forced": force}
-    out.emit(document, as_json, out.record("released", document))
+    output.emit(document, as_json, output.record("released", document))
 
 
 @hold_app.command("place")
@@ -180,7 +181,7 @@ def hold_place(subject: Subject, reason: Reason, as_json: Json = False) -> None:
     Examples:
         tiering hold place market_bars/2014-01-06 --reason "case 12/2024"
     """
-    from tiering.lifecycle import holds
+    from tiering.lifecycle.compliance import holds
 
     if not reason.strip():
         raise typer.BadParameter("a hold requires a reason", param_hint="--reason")
@@ -196,7 +197,7 @@ def hold_lift(subject: Subject, reason: Reason, as_json: Json = False) -> None:
     Examples:
         tiering hold lift market_bars/2014-01-06 --reason "case closed"
     """
-    from tiering.lifecycle import holds
+    from tiering.lifecycle.compliance import holds
 
     with opened() as stores:
         problems = holds.lift(stores, *_parse_subject(stores, subject), reason, actor())
@@ -213,7 +214,7 @@ def hold_list(as_json: Json = False) -> None:
     with opened() as stores:
         holds = stores.ledger.holds()
     rows = [(h.dataset, h.begin or "the whole dataset", h.reason, h.placed_by) for h in holds]
-    out.emit({"holds": holds}, as_json, out.Table("holds", ["dataset", "unit", "reason", "placed by"], rows))
+    output.emit({"holds": holds}, as_json, output.Table("holds", ["dataset", "unit", "reason", "placed by"], rows))
 
 
 def _parse_subject(stores: Stores, subject: str) -> tuple[str, datetime | None]:
@@ -228,9 +229,11 @@ def _parse_subject(stores: Stores, subject: str) -> tuple[str, datetime | None]:
 
 def _show_hold(state: str, subject: str, reason: str, problems: list[str], as_json: bool) -> None:
     document = {state: subject, "reason": reason}
-    out.emit(document | {"warnings": problems}, as_json, out.record("", document))
+    output.emit(document | {"warnings": problems}, as_json, output.record("", document))
     if problems:
-        out.note(f"The hold is {'in force' if state == 'held' else state}. The next sweep writes the missing records.")
+        output.note(
+            f"The hold is {'in force' if state == 'held' else state}. The next sweep writes the missing records."
+        )
 
 
 def rehydrate(
@@ -252,23 +255,23 @@ def rehydrate(
     """
     from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle import install
-    from tiering.lifecycle import rehydrate as ops
+    from tiering.lifecycle.maintenance import rehydrate
 
     now, first, last, span = instant(at), instant(begin, "--from"), instant(end, "--to"), parse_span(keep_for)
     copies: list[RehydrationResult] = []
     problems: list[errors.TieringError] = []
-    with opened() as stores, out.progress("rehydrating") as advance:
+    with opened() as stores, output.progress("rehydrating") as advance:
         target = lifecycle.dataset_named(stores, dataset)
-        requested = ops.preview(stores, target, first, last)
+        requested = rehydrate.preview(stores, target, first, last)
         install.install_dataset(stores, target)
         for unit in requested:
             try:
-                copies.append(ops.rehydrate_unit(stores, target, unit, now, add(now, span), actor()))
+                copies.append(rehydrate.rehydrate_unit(stores, target, unit, now, add(now, span), actor()))
             except errors.TieringError as exc:
                 problems.append(exc)
             advance(1, str(unit.unit), len(requested))
     heads = ["unit", "state", "rows", "until", "detail"]
     rows = [(str(b.unit), b.state, b.row_count, b.until, b.text) for b in copies]
     document = {"now": now, "units": copies, "failed": [str(problem) for problem in problems]}
-    out.emit(document, as_json, out.Table(f"{dataset}: temporary copies in the warm tier", heads, rows))
-    out.exit_on_problems(problems)
+    output.emit(document, as_json, output.Table(f"{dataset}: temporary copies in the warm tier", heads, rows))
+    output.exit_on_problems(problems)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Class, Json, OneDataset, Yes, actor, confirm_future, instant, parse_unit
 from tiering.cli.table import format_value
 from tiering.context import opened, select_datasets
@@ -20,7 +20,7 @@ from tiering.model.text import format_bytes, plural
 if TYPE_CHECKING:
     from tiering.lifecycle.plan.estimates import PlanTotals
     from tiering.lifecycle.plan.placement import PlacementDecision
-    from tiering.lifecycle.plans import EstimatedPlans, SurveyedDataset
+    from tiering.lifecycle.saved_plans import EstimatedPlans, SurveyedDataset
     from tiering.model import Dataset, Move, Pin, Reason, Residence, Stay
 
 UNITS_MAX = 60
@@ -53,8 +53,8 @@ def plan(
         tiering plan --dataset market_bars --out plan.json
         tiering plan --apply plan.json
     """
-    from tiering.lifecycle import plans
-    from tiering.lifecycle.past_retention import past_retention_of
+    from tiering.lifecycle import saved_plans
+    from tiering.lifecycle.retention.past_retention import past_retention_of
 
     now = instant(at)
     if apply_file:
@@ -63,26 +63,28 @@ def plan(
         _apply(apply_file, now, yes, as_json)
         return
     with opened() as stores:
-        made = plans.make(stores, select_datasets(stores.policies, dataset, data_class), now)
+        made = saved_plans.make(stores, select_datasets(stores.policies, dataset, data_class), now)
         version = stores.policies.version
-        notes = {one.dataset.name: found for one in made.surveyed if (found := plans.unmovable_of(stores, one.dataset))}
+        notes = {
+            one.dataset.name: found for one in made.surveyed if (found := saved_plans.unmovable_of(stores, one.dataset))
+        }
         counted = (past_retention_of(stores, s.dataset, s.residences, s.newest, now) for s in made.surveyed)
         past_retention = [overdue for overdue in counted if overdue]
     if out_file:
-        plans.write(plans.to_document(made, version), out_file)
+        saved_plans.write(saved_plans.to_document(made, version), out_file)
     document: dict[str, Any] = {"now": now, "policy_version": version, "plans": made.plans}
     document |= {"estimates": made.estimates, "totals": made.totals, "ledger_position": made.position, "notes": notes}
     document |= {"past_retention": past_retention}
     tables = () if as_json else _plan_tables(made)
-    out.emit(document | ({"file": out_file} if out_file else {}), as_json, *tables)
+    output.emit(document | ({"file": out_file} if out_file else {}), as_json, *tables)
     for name, note in ((name, note) for name, found in notes.items() for note in found):
-        out.note(f"{name}: {note.code}: {note.text}")
-    out.notes(past_retention)
+        output.note(f"{name}: {note.code}: {note.text}")
+    output.notes(past_retention)
     if out_file:
-        out.note(f"Saved {plural(len(made.estimates), 'move')}. To apply: `tiering plan --apply {out_file}`.")
+        output.note(f"Saved {plural(len(made.estimates), 'move')}. To apply: `tiering plan --apply {out_file}`.")
 
 
-def _plan_tables(made: EstimatedPlans) -> list[out.Table]:
+def _plan_tables(made: EstimatedPlans) -> list[output.Table]:
     moves = [
         (
             str(e.move.unit),
@@ -108,8 +110,8 @@ def _plan_tables(made: EstimatedPlans) -> list[out.Table]:
             row[1] = min(dates, default=None)
     staying = [(*key, *row) for key, row in sorted(counted.items())]
     return [
-        out.Table(f"moves due at {made.now:%Y-%m-%d %H:%M}Z", heads, moves, optional),
-        out.Table("units that stay", ["dataset", "tier", "reason", "units", "next change"], staying),
+        output.Table(f"moves due at {made.now:%Y-%m-%d %H:%M}Z", heads, moves, optional),
+        output.Table("units that stay", ["dataset", "tier", "reason", "units", "next change"], staying),
         *_total_tables(made.totals, sorted({e.basis for e in made.estimates})),
     ]
 
@@ -122,7 +124,7 @@ def _next_date(reasons: Sequence[Reason]) -> datetime | None:
     return min((reason.until for reason in reasons if reason.until), default=None)
 
 
-def _total_tables(totals: PlanTotals, bases: Sequence[str]) -> list[out.Table]:
+def _total_tables(totals: PlanTotals, bases: Sequence[str]) -> list[output.Table]:
     places = [
         (
             place.place,
@@ -144,28 +146,31 @@ def _total_tables(totals: PlanTotals, bases: Sequence[str]) -> list[out.Table]:
     ]
     title = f"{plural(totals.moves, 'move')}, {plural(totals.row_count, 'row')}, {format_bytes(totals.size_bytes)}"
     heads = ["tier", "units", "after", "size", "after", f"{totals.currency} a month", "after"]
-    return [out.Table(title, ["estimate", "value"], sums), out.Table("tiers now and after the moves", heads, places)]
+    return [
+        output.Table(title, ["estimate", "value"], sums),
+        output.Table("tiers now and after the moves", heads, places),
+    ]
 
 
 def _apply(path: Path, now: datetime, yes: bool, as_json: bool) -> None:
-    from tiering.lifecycle import plans
+    from tiering.lifecycle import saved_plans
 
-    saved = plans.read(path)
+    saved = saved_plans.read(path)
     expiring = [(m["dataset"], m["begin"], m["row_count"]) for m in saved["moves"] if m["transition"] == "expire"]
-    confirm_future(now, yes, "Expire", lambda: out.Table("would expire", ["dataset", "unit", "rows"], expiring))
-    with opened() as stores, out.progress("applying", len(saved["moves"])) as advance:
-        applied = plans.apply(stores, saved, now, actor(), lambda unit, _done, total: advance(1, unit, total))
+    confirm_future(now, yes, "Expire", lambda: output.Table("would expire", ["dataset", "unit", "rows"], expiring))
+    with opened() as stores, output.progress("applying", len(saved["moves"])) as advance:
+        applied = saved_plans.apply(stores, saved, now, actor(), lambda unit, _done, total: advance(1, unit, total))
     is_old = not applied.receipts and not applied.problems
     title = "already applied: nothing was changed" if is_old else f"applied {path}"
     if applied.done_before and not is_old:
         title += f"; skipped {plural(applied.done_before, 'completed move')}"
     rows = [(str(r.unit), r.transition, r.state, r.row_count, r.seconds) for r in applied.receipts]
-    table = out.Table(title, ["unit", "transition", "state", "rows", "seconds"], rows, keep_empty=True)
+    table = output.Table(title, ["unit", "transition", "state", "rows", "seconds"], rows, keep_empty=True)
     document = {"now": now, "file": path, "already_applied": is_old, "done_before": applied.done_before}
-    out.emit(document | {"receipts": applied.receipts, "problems": applied.problems}, as_json, table)
-    out.exit_on_problems([f"{unit}: {problem}" for unit, problem in applied.problems.items()])
+    output.emit(document | {"receipts": applied.receipts, "problems": applied.problems}, as_json, table)
+    output.exit_on_problems([f"{unit}: {problem}" for unit, problem in applied.problems.items()])
     if any(receipt.state is State.QUARANTINED for receipt in applied.receipts):
-        raise typer.Exit(out.DIFFERENCES)
+        raise typer.Exit(output.DIFFERENCES)
 
 
 def explain(
@@ -185,7 +190,9 @@ def explain(
         tiering explain market_bars
         tiering explain market_bars market_bars/2024-01-05 --json
     """
-    from tiering.lifecycle import placement, plans, results
+    from tiering.lifecycle import saved_plans
+    from tiering.lifecycle.integrity import validation_results
+    from tiering.lifecycle.planning import placement
     from tiering.settings import load_settings
 
     now, name = instant(at), unit or unit_option
@@ -197,16 +204,16 @@ def explain(
             return
         target = select_datasets(stores.policies, dataset)[0]
         wanted = parse_unit(stores, name) if name else None
-        (survey,) = plans.make(stores, [target], now).surveyed
-        notes = plans.notes_of(stores, target)
+        (survey,) = saved_plans.make(stores, [target], now).surveyed
+        notes = saved_plans.notes_of(stores, target)
         surveyed = (survey.residences, survey.newest)
         terms = placement.lines_of(placement.place(stores, stores.heat, target, now, surveyed)) if in_full else {}
-        checked = results.newest_by_unit(stores.warm, target.name)
+        checked = validation_results.newest_by_unit(stores.warm, target.name)
     moves, stays, settings = survey.moves, survey.stays, load_settings()
     rows = [
         _explained(survey, home, moves.get(home.unit.begin), stays.get(home.unit.begin))
         | {"placement": terms.get(home.unit.begin, ())}
-        | {"validation": results.describe(settings, one) if (one := checked.get(home.unit.name)) else None}
+        | {"validation": validation_results.describe(settings, one) if (one := checked.get(home.unit.name)) else None}
         for home in survey.residences
         if wanted is None or home.unit.begin == wanted.begin
     ]
@@ -214,24 +221,24 @@ def explain(
         hint = f"See `tiering explain {dataset}`."
         raise errors.BadArgument("read unit name", str(name), "this unit has no rows", hint)
     document = {"now": now, "dataset": target.name, "reference": survey.plan.reference, "notes": notes, "units": rows}
-    index = results.link(settings, results.index_of(target.name))
+    index = validation_results.link(settings, validation_results.index_of(target.name))
     document |= {"placement": terms.get(None, ()), "data_docs": index}
-    out.emit(document, as_json, *(() if as_json else _explain_tables(survey, rows, in_full)))
+    output.emit(document, as_json, *(() if as_json else _explain_tables(survey, rows, in_full)))
     for note in notes:
-        out.note(f"{target.name}: {note.code}: {note.text}")
+        output.note(f"{target.name}: {note.code}: {note.text}")
     if not as_json:
         _note_results([row["validation"] for row in rows if row["validation"]], index, is_one=bool(wanted))
 
 
 def _note_results(shown: Sequence[dict[str, Any]], index: str | None, *, is_one: bool) -> None:
     """Say where to read the validation result of a single unit, or those of the dataset and its quarantined units."""
-    from tiering.lifecycle.results import NO_LINK
+    from tiering.lifecycle.integrity.validation_results import NO_LINK
 
     for one in [one for one in shown if is_one or one["outcome"] == "quarantined"][:LINKS_MAX]:
         place = one["data_docs"] or f"`tiering results show {one['unit']}`"
-        out.note(f"Validation result of {one['unit']}: {place}")
+        output.note(f"Validation result of {one['unit']}: {place}")
     if shown and not (is_one and index):
-        out.note(f"Data Docs: {index}" if index else NO_LINK)
+        output.note(f"Data Docs: {index}" if index else NO_LINK)
 
 
 def _show_unmoved(dataset: Dataset, now: datetime, as_json: bool) -> None:
@@ -239,8 +246,8 @@ def _show_unmoved(dataset: Dataset, now: datetime, as_json: bool) -> None:
 
     reason = unmoved_reason(dataset)
     document = {"now": now, "dataset": dataset.name, "reference": None, "notes": [reason], "units": []}
-    out.emit(document, as_json)
-    out.note(f"{dataset.name}: {reason.code}: {reason.text}")
+    output.emit(document, as_json)
+    output.note(f"{dataset.name}: {reason.code}: {reason.text}")
 
 
 def _explained(survey: SurveyedDataset, home: Residence, move: Move | None, stay: Stay | None) -> dict[str, Any]:
@@ -272,13 +279,13 @@ def _explained(survey: SurveyedDataset, home: Residence, move: Move | None, stay
     }
 
 
-def _explain_tables(survey: SurveyedDataset, rows: Sequence[dict[str, Any]], in_full: bool) -> list[out.Table]:
+def _explain_tables(survey: SurveyedDataset, rows: Sequence[dict[str, Any]], in_full: bool) -> list[output.Table]:
     shown = rows if in_full else rows[-UNITS_MAX:]
     ages = f" (ages as of {format_value(survey.plan.reference)})" if survey.plan.reference else ""
     few = f"; newest {len(shown)} of {len(rows):,}, see --all" if len(shown) < len(rows) else ""
     heads = ["unit", "tier", "state", "rows", "late rows", "size", "next move, or why not"]
     optional = ["size", "late rows", "state", "rows"]
-    table = out.Table(f"units of {survey.dataset.name}{ages}{few}", heads, map(_unit_row, shown), optional)
+    table = output.Table(f"units of {survey.dataset.name}{ages}{few}", heads, map(_unit_row, shown), optional)
     return [table, *(rules for row in shown for rules in _rule_tables(row))] if in_full else [table]
 
 
@@ -290,7 +297,7 @@ def _unit_row(row: dict[str, Any]) -> tuple[Any, ...]:
     return row["unit"], tier, row["state"], row["rows"], row["late_rows"], size, reasons or f"{row['next']} now"
 
 
-def _rule_tables(row: dict[str, Any]) -> list[out.Table]:
+def _rule_tables(row: dict[str, Any]) -> list[output.Table]:
     rules = [
         (
             f"{rule.transition} {rule.target}".strip(),
@@ -309,16 +316,16 @@ def _rule_tables(row: dict[str, Any]) -> list[out.Table]:
         met = f"{checked['expectations'] - checked['failures']} of {plural(checked['expectations'], 'expectation')} met"
         lines.append(("checkpoint", f"{checked['outcome']} for {checked['transition']}, {met}"))
     lines += [("placement", "; ".join(row["placement"]))] if row["placement"] else []
-    tables = [out.Table("\n".join([row["unit"], *map(": ".join, lines)]), heads, rules)]
+    tables = [output.Table("\n".join([row["unit"], *map(": ".join, lines)]), heads, rules)]
     return tables + [_pin_table(pin) for pin in row["pins"]]
 
 
-def _pin_table(pin: Pin) -> out.Table:
+def _pin_table(pin: Pin) -> output.Table:
     from tiering.lifecycle.plan.placement import describe
 
     title = f"pinned: {pin.transition} {describe(pin.shift_seconds)}, until {format_value(pin.until)} unless renewed"
     terms = [(t.name, t.value, t.threshold, t.tier, f"{t.contribution:+d}") for t in pin.terms]
-    return out.Table(title, ["term", "value", "threshold", "tier", "points"], terms)
+    return output.Table(title, ["term", "value", "threshold", "tier", "points"], terms)
 
 
 def placement(
@@ -335,16 +342,16 @@ def placement(
         tiering placement --dataset market_bars
         tiering placement --apply --json
     """
-    from tiering.lifecycle import placement as ops
+    from tiering.lifecycle.planning import placement
 
     now = instant(at)
     with opened() as stores:
         results = [
-            ops.AppliedPlacement(ops.place(stores, stores.heat, target, now))
+            placement.AppliedPlacement(placement.place(stores, stores.heat, target, now))
             for target in select_datasets(stores.policies, dataset)
         ]
         if apply:
-            results = [ops.apply(stores, result.outcome, actor()) for result in results]
+            results = [placement.apply(stores, result.outcome, actor()) for result in results]
     outcomes = [result.outcome for result in results]
     written = sum(len(result.written) for result in results)
     document = {
@@ -364,17 +371,17 @@ def placement(
     heads = ["subject", "heat", "age", "importance", "total", "tier", "transition", "action", "reason"]
     rows = [_decision_row(decision) for outcome in outcomes for decision in outcome.decisions]
     title = f"decisions at {now:%Y-%m-%d %H:%M}Z ({plural(written, 'pin')} written)"
-    out.emit(document, as_json, out.Table(title, heads, rows, ["importance", "age", "heat", "total", "tier"]))
+    output.emit(document, as_json, output.Table(title, heads, rows, ["importance", "age", "heat", "total", "tier"]))
     for outcome in outcomes:
         hot = ", ".join(score.symbol for score in outcome.hot_symbols)
-        out.note(f"{outcome.dataset}: {outcome.heat}{f'; hot symbols: {hot}' if hot else ''}")
+        output.note(f"{outcome.dataset}: {outcome.heat}{f'; hot symbols: {hot}' if hot else ''}")
 
 
 def _decision_fields(decision: PlacementDecision) -> dict[str, Any]:
     score, pin = decision.score, decision.pin
     return {
         "begin": score.begin,
-        "terms": [{**out.plain(term), "contribution": term.contribution} for term in score.terms],
+        "terms": [{**output.plain(term), "contribution": term.contribution} for term in score.terms],
         "total": score.total,
         "tier": score.tier,
         "transition": decision.transition,

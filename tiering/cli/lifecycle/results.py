@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import Json, OneDataset, parse_unit
 from tiering.context import opened, select_datasets
 
@@ -26,7 +26,7 @@ def list_results(
         tiering results list
         tiering results list --dataset market_bars --failed
     """
-    from tiering.lifecycle import results
+    from tiering.lifecycle.integrity import validation_results
     from tiering.settings import load_settings
     from tiering.stores.ledger import validations
 
@@ -37,11 +37,11 @@ def list_results(
     settings = load_settings()
     heads = ["unit", "transition", "outcome", "expectations", "failures", "checked at"]
     rows = [(r.unit, r.transition, r.outcome, r.expectations, r.failures, r.checked_at) for r in listed]
-    index = results.link(settings)
-    document = {"results": [results.describe(settings, record) for record in listed], "data_docs": index}
-    out.emit(document, as_json, out.Table("validation results", heads, rows, ["expectations", "checked at"]))
+    index = validation_results.link(settings)
+    document = {"results": [validation_results.describe(settings, record) for record in listed], "data_docs": index}
+    output.emit(document, as_json, output.Table("validation results", heads, rows, ["expectations", "checked at"]))
     if listed and not as_json:
-        out.note(f"Data Docs: {index}" if index else results.NO_LINK)
+        output.note(f"Data Docs: {index}" if index else validation_results.NO_LINK)
 
 
 @results_app.command("show")
@@ -59,10 +59,10 @@ def show_result(
     Examples:
         tiering results show market_bars/2024-01-05
     """
-    from tiering.lifecycle import results
+    from tiering.lifecycle.integrity import validation_results
 
     with opened() as stores:
-        stored = results.read(stores.warm, parse_unit(stores, unit).name, transition)
-    out.emit_text(stored.validation, as_json, results.to_text(stored.validation))
+        stored = validation_results.read(stores.warm, parse_unit(stores, unit).name, transition)
+    output.emit_text(stored.validation, as_json, validation_results.to_text(stored.validation))
     if stored.samples in ("removed", "withheld"):
-        out.note(f"Sample rows and observed values were {stored.samples} (docs/guides/checkpoints.md).")
+        output.note(f"Sample rows and observed values were {stored.samples} (docs/guides/checkpoints.md).")

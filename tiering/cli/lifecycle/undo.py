@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, Json, actor, instant, parse_unit
 from tiering.context import opened, select_datasets
 from tiering.model import Transition
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.undo_requests import UndoableMove
+    from tiering.lifecycle.undo.undo_requests import UndoableMove
     from tiering.model import Dataset
     from tiering.stores.opening import Stores
 
@@ -50,8 +50,8 @@ def undo(
         tiering undo index_bars --expired --dry-run
         tiering undo --delete 4711
     """
-    from tiering.lifecycle import marks
-    from tiering.lifecycle import undo_requests as ops
+    from tiering.lifecycle.integrity import marks
+    from tiering.lifecycle.undo import undo_requests
 
     now, first, is_unit = instant(at), None if since is None else instant(since, "--since"), "/" in (subject or "")
     is_many = expired or since is not None
@@ -74,31 +74,31 @@ def undo(
             hint = "`tiering undo` lists what can be undone. Rows that the sweep has destroyed are only in backups."
             raise errors.NotFound("undo", f"delete {delete}", "the trash has no rows of it to give back", hint)
         if unit and not units:
-            raise ops.why_not(stores, unit)
+            raise undo_requests.why_not(stores, unit)
         units = _latest(units) if is_unit or is_many else units
         if is_done:
             wanted, units = units, []
             for dataset in reversed(datasets):  # children first: their rows return to the table with their parent's
                 own = [one for one in wanted if one.unit.startswith(f"{dataset.name}/")]
                 units += _undo(stores, dataset, own, is_chosen if first else None, now, reason)
-                cancelled += ops.cancel_expiries(stores, dataset, now, actor(), reason) if expired else 0
+                cancelled += undo_requests.cancel_expiries(stores, dataset, now, actor(), reason) if expired else 0
         else:
             marks.warn_if_diverged(stores)
     title = "undone" if is_done else "would be undone" if is_unit or is_many else "can be undone"
     document = {"now": now, "dry_run": not is_done, "units": units, "cancelled_expiries": cancelled}
-    out.emit(document, as_json, _table(title, [one for one in units if not (is_done and one.refusal)], is_done))
+    output.emit(document, as_json, _table(title, [one for one in units if not (is_done and one.refusal)], is_done))
     if cancelled:
-        out.note(f"Cancelled {plural(cancelled, 'expiry', 'expiries')} that had not finished.")
+        output.note(f"Cancelled {plural(cancelled, 'expiry', 'expiries')} that had not finished.")
     if is_unit or is_many:
         for text in _grouped(units, lambda one: one.warning):
-            out.note(f"WARNING: {text}")
-        out.exit_on_problems([f"Not undone: {text}" for text in _grouped(units, lambda one: one.refusal)])
+            output.note(f"WARNING: {text}")
+        output.exit_on_problems([f"Not undone: {text}" for text in _grouped(units, lambda one: one.refusal)])
 
 
 def _list(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None) -> list[UndoableMove]:
     """List the last move of each unit, and its deletes."""
     from tiering.deletion.undo import list_deletes
-    from tiering.lifecycle.undo_requests import list_undoable
+    from tiering.lifecycle.undo.undo_requests import list_undoable
 
     both = [*list_undoable(stores, dataset, now, begin), *list_deletes(stores, dataset, begin)]
     return sorted(both, key=lambda one: (one.begin, one.move_id))
@@ -119,11 +119,11 @@ def _undo(
 ) -> list[UndoableMove]:
     """Undo the moves, and then those before them that `goes_on` accepts."""
     from tiering.deletion.undo import undo_deletes
-    from tiering.lifecycle.undo_requests import undo as undo_moves
+    from tiering.lifecycle.undo.undo_requests import undo as undo_moves
 
     results: list[UndoableMove] = []
     while wanted:
-        with out.progress(f"undo {dataset.name}", len(wanted)) as advance:
+        with output.progress(f"undo {dataset.name}", len(wanted)) as advance:
             done = []
             for undo_some, is_delete in ((undo_moves, False), (undo_deletes, True)):
                 if some := [one for one in wanted if (one.delete is not None) == is_delete]:
@@ -135,14 +135,14 @@ def _undo(
     return results
 
 
-def _table(title: str, units: Sequence[UndoableMove], is_done: bool) -> out.Table:
+def _table(title: str, units: Sequence[UndoableMove], is_done: bool) -> output.Table:
     heads = ["unit", "move", "moved at", "from", "to", "rows", "late rows" if is_done else "until"]
     rows = [
         (u.unit, f"delete {u.delete}" if u.delete else u.transition, u.moved_at, u.tier, u.returns_to, u.row_count,
          u.late_count if is_done else u.until or "the hold is lifted")
         for u in units
     ]  # fmt: skip
-    return out.Table(title, heads, rows, ["moved at"])
+    return output.Table(title, heads, rows, ["moved at"])
 
 
 def _grouped(units: Sequence[UndoableMove], text_of: Callable[[UndoableMove], str]) -> list[str]:

@@ -13,10 +13,10 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.model.text import plural
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.adopt import BEFORE_INSERT_ROW, without_triggers
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, identifier, names
 from tiering.stores.postgres.late_guard import pass_guard
+from tiering.stores.postgres.late_rows import BEFORE_INSERT_ROW, without_triggers
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.transfer import copy_back
 
@@ -45,17 +45,17 @@ class UnitRows:
         dated = self.unit.begin < self.unit.end
         same = key if dated else self.dataset.table_key or key  # the time may be NULL
         shared: dict[str, str | sql.Composable] = {
-            "hot": tables.hot_parent(self.dataset),
-            "sealed": tables.sealed_parent(self.dataset.name),
+            "hot": partitions.hot_parent(self.dataset),
+            "sealed": partitions.sealed_parent(self.dataset.name),
             "keys": KEYS,
             "rows": ROWS,
             "key": names(key),
             "columns": names(self.columns),
             "digest": sql.SQL("sha256(textsend(ROW({})::text))").format(names(self.columns, "r")),
             # Unqualified, so that it applies to the innermost table, where it prunes the partitions.
-            "within": tables.within(self.unit, dataset)
+            "within": partitions.within(self.unit, dataset)
             if dated
-            else sql.SQL("({}) IS NOT TRUE").format(tables.is_dated(dataset)),
+            else sql.SQL("({}) IS NOT TRUE").format(partitions.is_dated(dataset)),
             "same": sql.SQL(" AND ").join(sql.SQL("o.{0} = r.{0}").format(sql.Identifier(name)) for name in same),
         }
         filled = {name: identifier(p) if isinstance(p, str) else p for name, p in (shared | parts).items()}
@@ -134,7 +134,7 @@ class UnitRows:
                   INSERT INTO {rows} SELECT * FROM taken r WHERE {is_seen}"""
         hot, sealed = self.dataset.hot_table, self.sealed_table()
         if sealed:
-            tables.fence(self.connection, sealed)  # an interrupted seal by rows has not done so yet
+            partitions.fence(self.connection, sealed)  # an interrupted seal by rows has not done so yet
             execute_format(self.connection, "ALTER TABLE {} DISABLE TRIGGER sealed_rows", sealed)
             self._run(take, table=sealed, chosen=chosen, is_seen=sql.SQL("NOT ") + self._in(hot))
             execute_format(self.connection, "ALTER TABLE {} ENABLE TRIGGER sealed_rows", sealed)
@@ -143,7 +143,9 @@ class UnitRows:
 
     def sealed_table(self) -> str | None:
         """Return the name of the unit's sealed partition, if it has one."""
-        partition = tables.find(self.connection, self.dataset, tables.sealed_parent(self.dataset.name), self.unit)
+        partition = partitions.find(
+            self.connection, self.dataset, partitions.sealed_parent(self.dataset.name), self.unit
+        )
         return partition.name if partition else None
 
     def has_hot_rows(self) -> bool:
@@ -158,7 +160,7 @@ class UnitRows:
         Raises:
             PermanentError: a row conflicts with one that has another key.
         """
-        generated = tables.generated_kinds(self.connection, tables.hot_parent(self.dataset))
+        generated = partitions.generated_kinds(self.connection, partitions.hot_parent(self.dataset))
         values: dict[str, sql.Composable] = {name: sql.Literal(text) for name, text in initial.items()}
         values |= {name: sql.Identifier("r", name) for name in sources}
         filled = [name for name in values if not generated[name]]
@@ -172,7 +174,7 @@ class UnitRows:
         if moves_by_rows(self.connection, self.dataset):
             return copy_back(self.connection, absent, self.dataset, {name: name for name in sources}, initial)
         with ExitStack() as disabled:
-            for part in tables.partitions(self.connection, self.dataset, tables.hot_parent(self.dataset)):
+            for part in partitions.partitions(self.connection, self.dataset, partitions.hot_parent(self.dataset)):
                 if not (part.is_bounded and part.begin and part.end) or (
                     part.begin < self.unit.end and self.unit.begin < part.end
                 ):
@@ -192,4 +194,4 @@ class UnitRows:
     def drop_stage(self, *stages: str) -> None:
         """Drop stage tables that the delete has made and no longer needs."""
         for stage in stages:
-            tables.drop(self.connection, stage)
+            partitions.drop(self.connection, stage)

@@ -35,7 +35,7 @@ from tiering.embedded.progress import WaitProgress
 from tiering.embedded.scratch.directories import scratch_directory, spawn_scratch
 from tiering.embedded.state import write_private
 from tiering.errors import SettingsError, VerificationError
-from tiering.stores.postgres.restored import ISOLATION
+from tiering.stores.postgres.restore_settings import ISOLATION
 from tiering.stores.servers.scratch import SESSION_OPTIONS, ScratchPostgres, ScratchServer
 
 STOP_SECONDS_MAX = 60.0

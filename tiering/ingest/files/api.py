@@ -18,8 +18,8 @@ from pathlib import Path
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.ingest.cached import invalidating
-from tiering.ingest.files.changed import note_rows
+from tiering.ingest.cache_invalidation import invalidating
+from tiering.ingest.files.cache_keys import note_rows
 from tiering.ingest.files.feed import Progress, silent, try_copy_in, try_copy_raw
 from tiering.ingest.files.formats import open_sheets
 from tiering.ingest.files.inference import infer_reader
@@ -31,11 +31,11 @@ from tiering.ingest.files.sheet import abbreviate
 from tiering.ingest.files.staging import DryRun, has_late_rows, load_staged, make_units
 from tiering.ingest.files.validate import ValidationSummary, validate
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.survey import dataset_named
+from tiering.lifecycle.planning.survey import dataset_named
 from tiering.model import Dataset
 from tiering.policy.spans import unit_of
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import identifier, mapped
 from tiering.suite_files import load_suite
 
@@ -110,7 +110,7 @@ def target_of(stores: Stores, dataset_name: str) -> LoadTarget:
         raise errors.BadArgument("load into", dataset.name, cause, f"Use COPY into {dataset.table}.")
     require_definition(stores, dataset)
     with stores.hot.transaction("describe", dataset.name) as connection:
-        described = tables.described_columns(connection, tables.hot_parent(dataset))
+        described = partitions.described_columns(connection, partitions.hot_parent(dataset))
     with suppress(errors.PolicyError):  # a broken suite stops moves, not loads
         return LoadTarget(dataset.name, dataset.time_column, described, load_suite(dataset).expectations)
     return LoadTarget(dataset.name, dataset.time_column, described)
@@ -291,7 +291,7 @@ def _load_directly(
         return None
     if has_late_rows(stores, connection, dataset, _hours(summary)):
         return None
-    hot = identifier(tables.hot_parent(dataset))
+    hot = identifier(partitions.hot_parent(dataset))
     if summary.is_plain and (stream := ready.reader.sheet.plain(ready.reader.layout.skipped)):
         rows = try_copy_raw(connection, subject, hot, ready.reader, stream, summary.rows)
         progress(rows or 0)

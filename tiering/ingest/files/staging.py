@@ -14,13 +14,13 @@ from tiering.ingest.files.plan.values import are_exact
 from tiering.ingest.files.reading import LINE, TableReader
 from tiering.ingest.files.sheet import abbreviate, bad_rows
 from tiering.lifecycle import install
-from tiering.lifecycle.stored_rows import find_stored, hold_units, same_key
-from tiering.lifecycle.survey import read_grid
+from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.tables.stored_rows import find_stored, hold_units, same_key
 from tiering.model import Dataset
 from tiering.model.text import plural
 from tiering.policy.spans import overlaps
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, identifier, names
 from tiering.stores.postgres.late_guard import Bounds, multirange, pass_guard
 from tiering.stores.postgres.times import as_time
@@ -71,7 +71,7 @@ def load_staged(
         dry_run.notes.append(f"{reader.sheet.name}: {repeated}")
     moved = multirange(_moved(stores, connection, dataset))
     is_late = sql.SQL("{} <@ {}").format(as_time(dataset, sql.Identifier("l", dataset.time_column)), moved)
-    places = {"hot": tables.hot_parent(dataset)}
+    places = {"hot": partitions.hot_parent(dataset)}
     if fetch(connection, sql.SQL("SELECT FROM pg_temp.loaded l WHERE {} LIMIT 1").format(is_late)):
         # Complete rows that replace the stored ones need not wait for a restore from deep archive.
         needs_all = on_conflict != "replace" or _omitted(connection, dataset, types)
@@ -195,9 +195,9 @@ def _take_out_repeated(connection: Connection, subject: str, dataset: Dataset, t
 
 def _instants(connection: Connection, dataset: Dataset) -> list[datetime]:
     """List the hours or days of the staged rows."""
-    period = tables.period_of(sql.Identifier(dataset.time_column), dataset)
+    period = partitions.period_of(sql.Identifier(dataset.time_column), dataset)
     select = sql.SQL("SELECT DISTINCT {} FROM pg_temp.loaded WHERE {}")
-    return [at for (at,) in fetch(connection, select.format(period, tables.is_dated(dataset)))]
+    return [at for (at,) in fetch(connection, select.format(period, partitions.is_dated(dataset)))]
 
 
 def make_units(
@@ -209,11 +209,13 @@ def make_units(
 
 def _moved(stores: Stores, connection: Connection, dataset: Dataset) -> list[Bounds]:
     """Return the time ranges that have left the hot tier. No other can leave until the transaction ends."""
-    execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", tables.hot_parent(dataset))
+    execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", partitions.hot_parent(dataset))
     if dataset.table:
         hold_units(connection, dataset)
     return list(
-        read_grid(stores, dataset, tables.partitions(connection, dataset, tables.sealed_parent(dataset.name))).taken
+        read_grid(
+            stores, dataset, partitions.partitions(connection, dataset, partitions.sealed_parent(dataset.name))
+        ).taken
     )
 
 
@@ -228,7 +230,7 @@ def has_late_rows(stores: Stores, connection: Connection, dataset: Dataset, hour
 
 def _omitted(connection: Connection, dataset: Dataset, loaded: Iterable[str]) -> list[str]:
     """List the writable columns that the file lacks."""
-    kinds, given = tables.generated_kinds(connection, tables.hot_parent(dataset)), set(loaded)
+    kinds, given = partitions.generated_kinds(connection, partitions.hot_parent(dataset)), set(loaded)
     return [name for name, how in kinds.items() if not how and name not in given]
 
 
@@ -273,7 +275,7 @@ def _write(
     columns, kept = list(types), _omitted(connection, dataset, types)
     sets = [sql.SQL("{0} = l.{0}").format(sql.Identifier(name)) for name in columns if name not in dataset.key]
     parts = {
-        "hot": identifier(tables.hot_parent(dataset)),
+        "hot": identifier(partitions.hot_parent(dataset)),
         "line": sql.Identifier(LINE),
         "same": same_key(dataset, "h", "l"),
         "sets": sql.SQL(", ").join(sets),
@@ -300,7 +302,7 @@ def _earlier_rows(connection: Connection, dataset: Dataset) -> str:
     """Return the table of the rows that a dry run would have written so far. It lasts as long as the connection."""
     if not fetch_value(connection, "SELECT to_regclass('pg_temp.earlier')"):
         create = "CREATE TEMP TABLE earlier AS TABLE {} WITH NO DATA; CREATE UNIQUE INDEX ON pg_temp.earlier ({})"
-        execute_format(connection, create, tables.hot_parent(dataset), names(dataset.key))
+        execute_format(connection, create, partitions.hot_parent(dataset), names(dataset.key))
     return "pg_temp.earlier"
 
 

@@ -14,7 +14,7 @@ from tiering.context import backup_days
 from tiering.errors import PermanentError, VerificationError
 from tiering.ingest.platform import state
 from tiering.ingest.platform.documents import NOT_SAME
-from tiering.ingest.platform.kept import PassScope, keeping
+from tiering.ingest.platform.kept_originals import PassScope, keeping
 from tiering.ingest.platform.plan.routes import BECOMES, DATASETS, ROUTES, is_watched
 from tiering.ingest.platform.reading import ConversionCounts, Progress
 from tiering.ingest.platform.stores import ledger
@@ -22,7 +22,7 @@ from tiering.ingest.platform.stores.ledger import SUBJECT, CutoverRecord
 from tiering.ingest.platform.stores.mongo import HOME, PlatformServer
 from tiering.ingest.platform.sync import READ_ONLY, ComparisonResult, Result, sync
 from tiering.lifecycle import install
-from tiering.lifecycle.survey import dataset_named
+from tiering.lifecycle.planning.survey import dataset_named
 from tiering.model.originals import ORIGINALS
 from tiering.model.text import plural
 from tiering.originals import restore as restoring

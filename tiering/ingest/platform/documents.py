@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 
 from tiering.access.stores.mongo import unpack_documents
-from tiering.ingest.cached import invalidating
+from tiering.ingest.cache_invalidation import invalidating
 from tiering.ingest.platform.plan.values import without_secrets
-from tiering.lifecycle.documents import places
+from tiering.lifecycle.documents import locations
 from tiering.model import Dataset
 from tiering.query.api import query
 from tiering.query.engine import quoted
@@ -66,7 +66,7 @@ def write(
     wanted: frozenset[DocumentMatch],
 ) -> int:
     """Write the documents whose comparison result is in `wanted`, and return their number."""
-    place, written = places.hot(stores, dataset), 0
+    place, written = locations.hot(stores, dataset), 0
     with invalidating(stores, dataset) as changed:
         for batch, ids in _encoded(dataset, documents):
             if chosen := [number for number, found in enumerate(_states(batch, ids, existing)) if found in wanted]:

@@ -16,9 +16,9 @@ from tiering.deletion import api as deletion
 from tiering.deletion.condition import DeleteCondition
 from tiering.deletion.plan import Deleted, Selected, Span
 from tiering.errors import HeldError
-from tiering.ingest.cached import invalidating
+from tiering.ingest.cache_invalidation import invalidating
 from tiering.ingest.platform import documents
-from tiering.ingest.platform.kept import PassScope, keeping
+from tiering.ingest.platform.kept_originals import PassScope, keeping
 from tiering.ingest.platform.plan import released
 from tiering.ingest.platform.plan.routes import NEWS, ROUTES, STATE_ROUTES, CollectionRoute
 from tiering.ingest.platform.plan.users import KEYS, POSITIONS
@@ -27,7 +27,7 @@ from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Pr
 from tiering.ingest.platform.stores import ledger
 from tiering.ingest.platform.stores.mongo import PlatformServer, id_key
 from tiering.ingest.platform.sync import READ_ONLY, ComparisonResult, sync
-from tiering.lifecycle.survey import dataset_named
+from tiering.lifecycle.planning.survey import dataset_named
 from tiering.model import Dataset, Form
 from tiering.query.api import query
 from tiering.query.engine import literal, quoted

@@ -14,7 +14,7 @@ from functools import partial
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.ingest.cached import invalidating, primary_key
+from tiering.ingest.cache_invalidation import invalidating, primary_key
 from tiering.ingest.platform.documents import DocumentMatch, SetAside
 from tiering.ingest.platform.plan.routes import STATE_ROUTES
 from tiering.ingest.platform.plan.users import (
@@ -28,9 +28,9 @@ from tiering.ingest.platform.plan.users import (
     overlay,
 )
 from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress
-from tiering.lifecycle.survey import dataset_named
+from tiering.lifecycle.planning.survey import dataset_named
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, identifier, names
 
 
@@ -116,7 +116,7 @@ def _is_same(row: Row, existing: Row) -> bool:
 
 def _rows(connection: Connection, table: str, users: list[str]) -> dict[Key, Row]:
     hot = f"hot.{table}"
-    columns = [name for name, _, _ in tables.described_columns(connection, hot)]
+    columns = [name for name, _, _ in partitions.described_columns(connection, hot)]
     statement = sql.SQL("SELECT {} FROM {} WHERE user_id = ANY(%s)").format(names(columns), identifier(hot))
     found = {}
     for values in fetch(connection, statement, (users,)):

@@ -16,9 +16,9 @@ from tiering.ingest.platform.documents import NOT_SAME, DocumentMatch
 from tiering.ingest.platform.plan.routes import DELETED_AT, NEWS, ROUTES, CollectionRoute
 from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress, digest_of
 from tiering.ingest.platform.tables import compared, load_wanted
-from tiering.lifecycle import erased
+from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.plan.compliance import ErasureRegistry, subject_path
-from tiering.lifecycle.survey import dataset_named
+from tiering.lifecycle.planning.survey import dataset_named
 from tiering.model import Dataset, Form
 from tiering.stores.opening import Stores
 

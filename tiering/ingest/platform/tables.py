@@ -20,7 +20,7 @@ from tiering.model import Dataset
 from tiering.query.api import query
 from tiering.query.engine import literal, opened, quoted
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.temporary import temporary_directory
 
 MEMORY, THREADS = "80MB", 1
@@ -121,7 +121,7 @@ class RowComparison:
 def compared(stores: Stores, dataset: Dataset, rows: Iterable[tuple[str, dict[str, Any]]]) -> Iterator[RowComparison]:
     """Spool rows as text and yield their comparison. Each item of `rows` is the value for `ORDER` and the row."""
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-        described = tables.described_columns(connection, tables.hot_parent(dataset))
+        described = partitions.described_columns(connection, partitions.hot_parent(dataset))
     types = {name: pg_type for name, pg_type, _ in described}
     with open_spool([*types, ORDER], stores.scratch_dir) as given:
         given.add((row[dataset.time_column], [*(_text(row.get(name)) for name in types), order]) for order, row in rows)

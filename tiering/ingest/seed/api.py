@@ -28,7 +28,7 @@ from tiering.model import Dataset, Form, Unit
 from tiering.policy.spans import joined, overlaps, unit_of
 from tiering.schemas import trading_datasets
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, identifier, names
 
 SYMBOLS_PER_CHUNK = 250
@@ -149,7 +149,7 @@ def _no_recipe(name: str) -> errors.NotFound:
 
 def _load(stores: Stores, dataset: Dataset, unit: Unit, chunks: Iterable[pa.Table], progress: Progress) -> int:
     rows = 0
-    target = tables.hot_partition(unit)
+    target = partitions.hot_partition(unit)
     with stores.hot.transaction("seed", str(unit)) as connection:
         for chunk in chunks:
             buffer = BytesIO()

@@ -13,7 +13,7 @@ from random import Random
 
 from tiering import errors
 from tiering.ingest.seed.samples import SHAPES, Document, DocumentSampler
-from tiering.lifecycle.documents import places
+from tiering.lifecycle.documents import locations
 from tiering.model import Dataset, Unit
 from tiering.stores.bson.encode import encode_documents
 from tiering.stores.ledger.objects import ObjectRecord, put_objects
@@ -37,7 +37,7 @@ def load_documents(
 
     `counts` is the number of symbols and of users.
     """
-    place = places.hot(stores, dataset)
+    place = locations.hot(stores, dataset)
     total = max(1, round(SHAPES[dataset.name][1] * counts[0]))
     inserted = 0
     for first in range(0, total, BATCH_DOCUMENTS):

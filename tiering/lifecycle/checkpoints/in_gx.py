@@ -17,7 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.checkpoints.engines import columns_read, find_problems, is_row_wise, needs_pandas
 from tiering.lifecycle.checkpoints.gx import Json, run_gx_checkpoint
 from tiering.model import EXACT_COLUMN
-from tiering.stores.postgres import guest
+from tiering.stores.postgres import read_only_engine
 
 if TYPE_CHECKING:
     import pandas
@@ -69,7 +69,7 @@ def _in_sql(
     # SQLAlchemy takes a colon for the start of a parameter, also in a literal such as a time.
     query = sql.SQL("SELECT * FROM {}").format(relation).as_string(connection).replace(":", r"\:")
     summary = _SUMMARY | ({"unexpected_index_column_names": list(key)} if key else {})
-    with guest.connector(connection, "checkpoint") as connect:
+    with read_only_engine.connector(connection, "checkpoint") as connect:
 
         def define_batch(sources: Any) -> Any:
             url = "postgresql+psycopg2://guest@localhost/unit"  # only chooses the dialect: `creator` connects
@@ -90,7 +90,7 @@ def _in_pandas(
     import pandas
 
     validator, wanted = BatchValidator(expectations, key), columns_read(expectations)
-    for names, rows in guest.read_rows(connection, relation, wanted and wanted | set(key), BATCH_ROWS):
+    for names, rows in read_only_engine.read_rows(connection, relation, wanted and wanted | set(key), BATCH_ROWS):
         validator.add_frame(pandas.DataFrame(rows, columns=names, dtype=object).infer_objects())
     return validator.results()
 

@@ -17,7 +17,7 @@ from tiering.lifecycle.checkpoints.plan import (
     is_number,
     result_of,
 )
-from tiering.lifecycle.results import observes_no_value
+from tiering.lifecycle.integrity.validation_results import observes_no_value
 from tiering.model import Column
 from tiering.model.text import plural
 from tiering.policy.suites import ROW_COUNT, WARN_BELOW, Expectation, is_comparable, row_count_floor

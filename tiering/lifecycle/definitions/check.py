@@ -16,7 +16,7 @@ from tiering.model.text import plural
 from tiering.stores.ledger import definitions as ledger
 from tiering.stores.ledger.columns import identity_of, without_timeline
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,10 +93,10 @@ def count_dependent_units(stores: Stores, name: str, *, in_lake: bool = False, a
 def _count_sealed(stores: Stores, name: str, *, is_child: bool) -> int:
     """Count the tables with rows that have left the application's table, such as those that an untier left behind."""
     with stores.hot.transaction("count the sealed units of", name, read_only=True) as connection:
-        found = tables.existing(connection, [f"hot.{name}_late"] if is_child else [])
-        if tables.exists(connection, tables.sealed_parent(name)):
-            found += tables.children(connection, tables.sealed_parent(name))
-        return sum(tables.has_rows(connection, table) for table in found)
+        found = partitions.existing(connection, [f"hot.{name}_late"] if is_child else [])
+        if partitions.exists(connection, partitions.sealed_parent(name)):
+            found += partitions.children(connection, partitions.sealed_parent(name))
+        return sum(partitions.has_rows(connection, table) for table in found)
 
 
 def _identify_table(stores: Stores, dataset: Dataset, named: Definition) -> tuple[Definition, dict[str, str]]:
@@ -105,7 +105,7 @@ def _identify_table(stores: Stores, dataset: Dataset, named: Definition) -> tupl
     source_identity = ""
     with stores.hot.transaction("identify", dataset.name, read_only=True) as connection:
         for table in dict.fromkeys((dataset.root.hot_table, dataset.hot_table)):
-            columns = tables.numbered_columns(connection, table)
+            columns = partitions.numbered_columns(connection, table)
             source_identity = without_timeline(identity_of(connection, table)) if columns else ""
             identities[table] = {name: f"{source_identity}/{attnum}" for attnum, name, _, _ in columns}
 

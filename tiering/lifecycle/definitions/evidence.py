@@ -12,7 +12,7 @@ from dataclasses import replace
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.columns import read_layout, recorded_fingerprint
+from tiering.lifecycle.schema.columns import read_layout, recorded_fingerprint
 from tiering.model import Dataset, Form, LakeColumn, StorageClass, Tier
 from tiering.model.definition import Definition, PinnedColumn
 from tiering.stores.arrow.types import columns_in, fields_in
@@ -21,7 +21,7 @@ from tiering.stores.ledger.columns import known_columns, table_with, tagged_colu
 from tiering.stores.ledger.definitions import count_dependent_units
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch
 
 log = logging.getLogger(__name__)
@@ -34,10 +34,10 @@ _PRIMARY_KEY = """SELECT attname FROM pg_index, unnest(indkey) WITH ORDINALITY k
 def recover(stores: Stores, dataset: Dataset, present: Definition, names: Mapping[str, str]) -> Definition:
     """Return the definition under which a dataset's rows moved. `names` maps column identities to present names."""
     with stores.warm.transaction("read the columns of", dataset.name, read_only=True) as connection:
-        if dataset.form is Form.FILES or not tables.exists(connection, "tiering.lake_column"):
+        if dataset.form is Form.FILES or not partitions.exists(connection, "tiering.lake_column"):
             return present
         source, known = known_columns(connection, dataset.name)
-        key = _pinned(connection, tables.warm_parent(dataset.name), source, known, is_key=True)
+        key = _pinned(connection, partitions.warm_parent(dataset.name), source, known, is_key=True)
         has_moved = bool(count_dependent_units(connection, dataset.name, in_lake=False, all_trash=False))
     if dataset.form is Form.DOCUMENTS:
         return _of_documents(stores, dataset, present) if has_moved else present
@@ -45,7 +45,7 @@ def recover(stores: Stores, dataset: Dataset, present: Definition, names: Mappin
         return present
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         table = table_with(connection, source)
-        time = _pinned(connection, tables.sealed_parent(dataset.name), source, known, is_key=False)
+        time = _pinned(connection, partitions.sealed_parent(dataset.name), source, known, is_key=False)
     recovered = replace(present, time_column=time[0] if time else present.time_column)
     if table:
         recovered = replace(recovered, source=table, source_identity=without_timeline(source))
@@ -63,9 +63,9 @@ def _pinned(
 ) -> tuple[PinnedColumn, ...]:
     """Return the hot table's columns by which a companion table is partitioned, or that are its primary key."""
     if is_key:
-        names = [name for (name,) in fetch(connection, _PRIMARY_KEY, (tables.regclass(table),))]
+        names = [name for (name,) in fetch(connection, _PRIMARY_KEY, (partitions.regclass(table),))]
     else:
-        names = list(filter(None, [tables.partition_column(connection, table)]))
+        names = list(filter(None, [partitions.partition_column(connection, table)]))
     tagged, table_identity = tagged_columns(connection, table), without_timeline(source)
     columns = {tagged.get(c.field_id, c.name): PinnedColumn(c.name, f"{table_identity}/{c.attnum}") for c in known}
     return tuple(columns.get(name, PinnedColumn(name)) for name in names)

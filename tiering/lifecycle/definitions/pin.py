@@ -7,15 +7,14 @@ from dataclasses import replace
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.definitions.check import DefinitionCheck, count_dependent_units, require_harmless
-from tiering.lifecycle.hot_table import require_tierable
 from tiering.lifecycle.plan.columns import follows, plan_columns
+from tiering.lifecycle.schema.hot_table import require_tierable
 from tiering.model import Dataset, Form
 from tiering.stores.ledger.columns import known_columns, put_columns
 from tiering.stores.ledger.definitions import block_new_moves, put_definition
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import late_guard
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, lock_name
 from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.views import drop_marker
@@ -66,27 +65,27 @@ def drop_companions(stores: Stores, ledger: Connection, dataset: Dataset, *, is_
     """Drop the views and the empty tables of a dataset that has no rows away. The next installation creates them."""
     late = [f"hot.{dataset.name}_late"] if is_child else []
     with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        _drop_empty(connection, dataset, tables.sealed_parent(dataset.name), *late)
-    _drop_empty(ledger, dataset, tables.warm_parent(dataset.name), tables.compressed_parent(dataset.name))
+        _drop_empty(connection, dataset, partitions.sealed_parent(dataset.name), *late)
+    _drop_empty(ledger, dataset, partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name))
     drop_marker(ledger, dataset.name)
 
 
 def _release_table(stores: Stores, dataset: Dataset, table: str) -> None:
     """Remove our triggers from the partitioned table that is no longer the dataset's."""
     with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if default := tables.default_partition(connection, table):
+        if default := partitions.default_partition(connection, table):
             late_guard.drop_triggers(connection, default)
             if default == f"hot.{dataset.name}_late":  # the new table may need the name
-                tables.rename(connection, default, f"{table}_default")
+                partitions.rename(connection, default, f"{table}_default")
 
 
 def _drop_empty(connection: Connection, dataset: Dataset, *companions: str) -> None:
     lock_name(connection, f"tiering.redefine.{dataset.name}")
     execute_format(connection, "DROP VIEW IF EXISTS {}", f"live.{dataset.name}")
-    for table in tables.existing(connection, companions):
-        tables.lock(connection, table, "ACCESS EXCLUSIVE")
-        if not tables.has_rows(connection, table):
-            tables.drop(connection, table)
+    for table in partitions.existing(connection, companions):
+        partitions.lock(connection, table, "ACCESS EXCLUSIVE")
+        if not partitions.has_rows(connection, table):
+            partitions.drop(connection, table)
 
 
 def _retire_other_columns(connection: Connection, dataset: Dataset, types: dict[str, str]) -> None:

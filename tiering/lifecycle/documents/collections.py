@@ -23,12 +23,12 @@ import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle import lake_file
+from tiering.lifecycle.documents.locations import DatasetCollection, hot, warm
 from tiering.lifecycle.documents.older_versions import hide_in_other_files
-from tiering.lifecycle.documents.places import DatasetCollection, hot, warm
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import trash_location
-from tiering.lifecycle.work import MoveContext, made_at, verify_copy
+from tiering.lifecycle.lake import lake_file
+from tiering.lifecycle.move_context import MoveContext, made_at, verify_copy
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, State, Transition
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, digests, hash_batches, ids, sum_of_ids

@@ -9,11 +9,11 @@ from contextlib import closing
 
 from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
-from tiering.lifecycle.documents import collections as documents
+from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.trash import record_source, trash_location
 from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.effects import CheckedTransitionEffects
-from tiering.lifecycle.work import MoveContext, copied_at_check
+from tiering.lifecycle.move_context import MoveContext, copied_at_check
 from tiering.model import State, Tier
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
@@ -26,7 +26,7 @@ class DocumentHotToWarm(CheckedTransitionEffects):
 
     def seal(self, work: MoveContext) -> MoveRecord:
         """Record the source. Writes cannot be blocked, so a document changed later stays and supersedes its copy."""
-        return work.advance_and_commit(State.SEALED, source=documents.hot_of(work).collection)
+        return work.advance_and_commit(State.SEALED, source=collections.hot_of(work).collection)
 
     def check(self, work: MoveContext) -> CheckpointReport:
         """Copy the unit's documents and validate them on the way. The copy of a unit that fails is removed."""
@@ -49,14 +49,14 @@ class DocumentHotToWarm(CheckedTransitionEffects):
         Raises:
             FingerprintMismatch: the copy differs from the source; both are kept.
         """
-        place = documents.warm_of(work)
-        for attempt in range(documents.RECOPIES_MAX + 1):
+        place = collections.warm_of(work)
+        for attempt in range(collections.RECOPIES_MAX + 1):
             try:
-                documents.verify_written(work, place.read_parallel(work.unit))
+                collections.verify_written(work, place.read_parallel(work.unit))
                 break
             except errors.FingerprintMismatch:
-                is_fewer = place.count(work.unit) < documents.copied_fingerprint(work).row_count
-                if not is_fewer or attempt == documents.RECOPIES_MAX:
+                is_fewer = place.count(work.unit) < collections.copied_fingerprint(work).row_count
+                if not is_fewer or attempt == collections.RECOPIES_MAX:
                     raise
                 work = work.at(work.advance_and_commit(State.SEALED))
                 work = work.at(self.copy(work))
@@ -67,13 +67,13 @@ class DocumentHotToWarm(CheckedTransitionEffects):
 
         They are kept in the trash only if the warm tier is another database, which can be lost or restored on its own.
         """
-        place = documents.warm_of(work)
-        work = documents.recopy_if_outdated(
-            work, documents.hot_of(work), lambda work: place.ids(work.unit), (self.copy, self.verify)
+        place = collections.warm_of(work)
+        work = collections.recopy_if_outdated(
+            work, collections.hot_of(work), lambda work: place.ids(work.unit), (self.copy, self.verify)
         )
         record = work.record
         with work.commit() as connection:
-            documents.trash_superseded(work, connection)
+            collections.trash_superseded(work, connection)
             unit = UnitRecord(work.unit, Tier.WARM, place.collection, False, record.row_count, record.bytes_after)
             work.stores.ledger.put_unit(connection, unit)
             work.audit(connection, "hot-to-warm", rows=record.row_count, location=place.collection)
@@ -84,16 +84,16 @@ class DocumentHotToWarm(CheckedTransitionEffects):
 
 
 def _copy(work: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
-    source, target, unit = documents.hot_of(work), documents.warm_of(work), work.unit
+    source, target, unit = collections.hot_of(work), collections.warm_of(work), work.unit
     if work.record.target or _was_undone(work):
         # An earlier attempt wrote here, and the documents it copied may have been changed or deleted since.
         _remove_copy(work)
     begun = work.at(work.advance_and_commit(State.SEALED, target=target.collection))
-    tally, state = documents.DocumentTally(), State.SEALED if validator else State.COPIED
+    tally, state = collections.DocumentTally(), State.SEALED if validator else State.COPIED
     with closing(read_ahead(source.read(unit))) as batches:
-        unique = documents.deduplicated(batches)
+        unique = collections.deduplicated(batches)
         read = validator.passing(unique) if validator else unique
-        for batch in map_behind(lambda part: documents.put(begun, target, part), read):
+        for batch in map_behind(lambda part: collections.put(begun, target, part), read):
             tally.note(batch)
     if validator:
         validator.require_passed()
@@ -108,12 +108,12 @@ def _copy(work: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
 
 def _was_undone(work: MoveContext) -> bool:
     """Return whether the unit's warm range still has the copy of a move that was undone."""
-    location = trash_location(documents.warm_of(work), "warm", work.unit)
+    location = trash_location(collections.warm_of(work), "warm", work.unit)
     with work.stores.warm.transaction("find trash of", str(work.unit), read_only=True) as connection:
         return is_waiting(connection, "documents", location)
 
 
 def _remove_copy(work: MoveContext) -> None:
-    target, unit = documents.warm_of(work), work.unit
-    with documents.fenced(work):
+    target, unit = collections.warm_of(work), work.unit
+    with collections.fenced(work):
         target.documents.remove_range(target.collection, target.time_field, unit.begin, unit.end)

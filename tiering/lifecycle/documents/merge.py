@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tiering import errors
-from tiering.lifecycle import lake_file, readable
 from tiering.lifecycle.checkpoints import CheckpointReport
-from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents import places, rehydrate, warm_to_cold
+from tiering.lifecycle.documents import collections, locations, rehydrate, warm_to_cold
 from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
 from tiering.lifecycle.documents.trash import record_source
 from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.effects import CheckedTransitionEffects
-from tiering.lifecycle.work import MoveContext
+from tiering.lifecycle.lake import lake_file, readable
+from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch, hash_batches, ids
 from tiering.stores.ledger.move_details import MoveDetails
@@ -30,10 +29,10 @@ class DocumentMerge(CheckedTransitionEffects):
 
     def check(self, work: MoveContext) -> CheckpointReport:
         """Validate the late documents in a pass of their own, because a merge overwrites documents that readers use."""
-        validator, sources = DocumentValidator(work), [documents.hot_of(work)]
+        validator, sources = DocumentValidator(work), [collections.hot_of(work)]
         unit = work.stores.ledger.unit(work.dataset.name, work.unit.begin)
         if unit is not None and unit.tier is Tier.COLD:
-            sources.append(documents.warm_of(work))
+            sources.append(collections.warm_of(work))
         for place in sources:
             for _ in validator.passing(place.read(work.unit)):
                 pass
@@ -45,18 +44,18 @@ class DocumentMerge(CheckedTransitionEffects):
         if old.tier is Tier.COLD:
             readable.require_readable(work.stores, old, work.now)
             return warm_to_cold.write_file(work, _merged(work, old))
-        source, target = documents.hot_of(work), documents.warm_of(work)
+        source, target = collections.hot_of(work), collections.warm_of(work)
         work = work.at(work.advance_and_commit(State.SEALED, target=target.collection))
         for batch in source.read(work.unit):
-            _verify_batch(work, target, documents.put(work, target, batch))
+            _verify_batch(work, target, collections.put(work, target, batch))
         return work.advance_and_commit(State.COPIED)
 
     def verify(self, work: MoveContext) -> MoveRecord:
         """Read the whole merged unit back."""
         if work.home().tier is Tier.COLD:
             return warm_to_cold.DocumentWarmToCold().verify(work)
-        tally = documents.DocumentTally()
-        for _ in tally.passing(documents.warm_of(work).read(work.unit)):
+        tally = collections.DocumentTally()
+        for _ in tally.passing(collections.warm_of(work).read(work.unit)):
             pass
         return work.verified(
             row_count=tally.fingerprint.row_count,
@@ -67,11 +66,11 @@ class DocumentMerge(CheckedTransitionEffects):
     def commit(self, work: MoveContext) -> MoveRecord:
         """Make the merged unit authoritative."""
         old, record = work.home(), work.record
-        hot, warm = documents.hot_of(work), documents.warm_of(work)
+        hot, warm = collections.hot_of(work), collections.warm_of(work)
         sides = {"hot": hot, "warm": warm} if old.tier is Tier.COLD else {"hot": hot}
         sizes = {side: one.documents.size_bytes(one.collection, one.count(work.unit)) for side, one in sides.items()}
         with work.commit() as connection:
-            has_replaced = documents.trash_superseded(work, connection)
+            has_replaced = collections.trash_superseded(work, connection)
             sources: dict[str, str] = {}
             for side in filter(sizes.get, sizes):
                 sources |= record_source(work, connection, side, sizes[side])
@@ -97,22 +96,22 @@ def _merged(work: MoveContext, old: UnitRecord) -> Iterator[RawBatch]:
     removed from the warm collection here, or it would reappear when the hot version is retired.
     """
     seen: set[bytes] = set()
-    hot, warm = documents.hot_of(work), documents.warm_of(work)
+    hot, warm = collections.hot_of(work), collections.warm_of(work)
     for batch in hot.read(work.unit):
-        yield documents.unseen(batch, seen)
+        yield collections.unseen(batch, seen)
         seen.update(ids(batch))
-        with documents.fenced(work):  # in any unit, because its time may have changed
-            documents.displace(work, warm, warm.documents.find(warm.collection, ids(batch)))
+        with collections.fenced(work):  # in any unit, because its time may have changed
+            collections.displace(work, warm, warm.documents.find(warm.collection, ids(batch)))
     for batch in warm.read(work.unit):
-        yield documents.unseen(batch, seen)
+        yield collections.unseen(batch, seen)
         seen.update(ids(batch))
     with work.stores.warm.transaction("list superseded of", str(work.unit), read_only=True) as connection:
         seen |= {entry.key for entry in list_superseded(connection, work.dataset.name, work.unit.begin)}
-    for batch in documents.file_batches(work.stores, work.dataset, old):
-        yield documents.unseen(batch, seen)
+    for batch in collections.file_batches(work.stores, work.dataset, old):
+        yield collections.unseen(batch, seen)
 
 
-def _verify_batch(work: MoveContext, target: places.DatasetCollection, batch: RawBatch) -> None:
+def _verify_batch(work: MoveContext, target: locations.DatasetCollection, batch: RawBatch) -> None:
     """Read back a batch that was just written. The source may change, so it cannot be compared later."""
     back = target.documents.find(target.collection, ids(batch))
     if hash_batches([back]) != hash_batches([batch]):

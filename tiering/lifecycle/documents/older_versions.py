@@ -14,9 +14,9 @@ from functools import lru_cache
 import pyarrow as pa
 
 from tiering import errors
-from tiering.lifecycle import readable
-from tiering.lifecycle.documents import places
-from tiering.lifecycle.work import MoveContext
+from tiering.lifecycle.documents import locations
+from tiering.lifecycle.lake import readable
+from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Tier
 from tiering.stores.bson.batches import ids
 from tiering.stores.bson.columns import ID_COLUMN
@@ -35,7 +35,7 @@ def hide_in_other_files(work: MoveContext) -> None:
     """Record the other cold units' versions of the unit's hot documents as superseded. Their next merge drops them."""
     records = work.stores.ledger.units(work.dataset.name, fingerprints=False)
     cold = [r for r in records if r.tier is Tier.COLD and r.unit.begin != work.unit.begin]
-    wanted = sorted(map(id_text, places.hot(work.stores, work.dataset).ids(work.unit))) if cold else []
+    wanted = sorted(map(id_text, locations.hot(work.stores, work.dataset).ids(work.unit))) if cold else []
     values = pa.array(wanted, pa.string())
     for record in cold if wanted else ():
         found = [] if readable.is_out_of_lake(record) else _find(work, record, wanted, values)
@@ -66,7 +66,7 @@ def _find(work: MoveContext, record: UnitRecord, wanted: Sequence[str], values: 
 
 def _hide(work: MoveContext, record: UnitRecord, keys: Sequence[bytes]) -> None:
     """Mark those `_id`s that are hot with a time outside the cold unit. Such a document is the newer one."""
-    hot, unit = places.hot(work.stores, work.dataset), record.unit
+    hot, unit = locations.hot(work.stores, work.dataset), record.unit
     if len(batch := hot.documents.find(hot.collection, keys)):
         times = typed(batch, work.dataset)[0].column(work.dataset.time_column).to_pylist()
         newer = [key for key, at in zip(ids(batch), times, strict=True) if not (at and unit.begin <= at < unit.end)]

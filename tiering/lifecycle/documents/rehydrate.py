@@ -13,8 +13,8 @@ from datetime import datetime
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.work import require_equal
+from tiering.lifecycle.documents import collections
+from tiering.lifecycle.move_context import require_equal
 from tiering.model import Dataset, Form, Unit
 from tiering.model.document_time import time_field
 from tiering.stores.bson.batches import hash_batches
@@ -52,11 +52,11 @@ def make(
     for leftover in (stage, name):
         server.drop(leftover)
     server.prepare(stage, time_field(dataset))
-    for batch in documents.file_batches(stores, dataset, record):
+    for batch in collections.file_batches(stores, dataset, record):
         server.insert_missing(stage, batch)
     if record.fingerprint is not None:
         batches = server.read(stage, time_field(dataset), unit.begin, unit.end)
-        written = documents.sum_of(hash_batches([batch]) for batch in batches)
+        written = collections.sum_of(hash_batches([batch]) for batch in batches)
         require_equal(f"{unit} (read copy)", record.fingerprint, written)
     if server.exists(stage):  # an empty unit has no collection
         server.rename(stage, name)

@@ -17,7 +17,7 @@ from tiering.model import Dataset, Form, TimeFormat, Unit
 from tiering.model.document_time import TimeField, time_field
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, LATEST, unit_of
-from tiering.stores.ledger import time_formats as ledger
+from tiering.stores.ledger import time_formats
 from tiering.stores.opening import Stores
 
 if TYPE_CHECKING:
@@ -32,14 +32,14 @@ def record_format(stores: Stores, dataset: Dataset, unit: Unit, batch: RawBatch)
 
     if (needed := narrowest_field(batch, time_field(dataset))).format is not TimeFormat.DATE:
         with stores.warm.transaction("record the time format of", str(unit)) as connection:
-            ledger.put_format(connection, unit, needed)
+            time_formats.put_format(connection, unit, needed)
 
 
 def require_format(stores: Stores, dataset: Dataset) -> None:
     """Raise PolicyError if documents have moved by a format that the dataset no longer has. Read-only."""
     if dataset.form is Form.DOCUMENTS:
         with stores.warm.transaction("read the time format of", dataset.name, read_only=True) as connection:
-            conflict = ledger.find_conflict(connection, dataset.name, time_field(dataset))
+            conflict = time_formats.find_conflict(connection, dataset.name, time_field(dataset))
         if conflict:
             raise format_changed(dataset, *conflict)
 
@@ -60,7 +60,7 @@ def format_changed(dataset: Dataset, name: str, zone: str, begin: datetime, coun
 def forget_formats(stores: Stores, dataset: Dataset) -> None:
     """Drop the records that no copy needs any more, so that they do not apply to a later move of the same unit."""
     with stores.warm.transaction("forget the time formats of", dataset.name) as connection:
-        ledger.forget_unused(connection, dataset.name)
+        time_formats.forget_unused(connection, dataset.name)
 
 
 def suggest_format(stores: Stores, dataset: Dataset, begin: datetime = EARLIEST, end: datetime = LATEST) -> str:

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.documents.places import DatasetCollection
+from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.model import Dataset, Unit
 from tiering.model.document_time import time_field
-from tiering.stores.ledger import trash as ledger
+from tiering.stores.ledger import trash
 from tiering.stores.ledger.records import TrashRecord
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.opening import Stores
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.work import MoveContext
+    from tiering.lifecycle.move_context import MoveContext
 
 SHARED_MOVES_MAX, SHARED_FOR = 256, timedelta(hours=1)
 """A trash collection is shared by at most this many consecutive moves, with at most this long between two."""
@@ -61,8 +61,8 @@ def record_source(work: MoveContext, connection: Connection, side: str, size_byt
     name, move_id = work.dataset.name, work.record.move_id
     collection = f"trash_{name}_{move_id}_{side}"
     pattern = f"^{side}:(trash_{name}_([0-9]+)_{side})@"
-    if found := re.match(pattern, ledger.newest_like(connection, name, pattern, work.now - SHARED_FOR) or ""):
-        is_taken = ledger.is_waiting(connection, "documents", _location(side, found[1], work.unit))
+    if found := re.match(pattern, trash.newest_like(connection, name, pattern, work.now - SHARED_FOR) or ""):
+        is_taken = trash.is_waiting(connection, "documents", _location(side, found[1], work.unit))
         if abs(move_id - int(found[2])) < SHARED_MOVES_MAX and not is_taken:
             collection = found[1]
     work.trash(connection, "documents", _location(side, collection, work.unit), size_bytes)

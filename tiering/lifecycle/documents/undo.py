@@ -12,12 +12,11 @@ from contextlib import suppress
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents import places, trash
-from tiering.lifecycle.documents.places import DatasetCollection
+from tiering.lifecycle.documents import collections, locations, trash
+from tiering.lifecycle.documents.locations import DatasetCollection
+from tiering.lifecycle.lake.readable import is_out_of_lake
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan, has_deleted_rows
-from tiering.lifecycle.readable import is_out_of_lake
-from tiering.lifecycle.work import MoveContext
 from tiering.model import Dataset, Tier, Transition, Unit
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, ids
@@ -34,12 +33,12 @@ def is_there(stores: Stores, dataset: Dataset, item: TrashRecord, move: MoveReco
     if place and (place.count(move.unit) or "@" not in item.location):
         return True
     is_export = move.transition is Transition.WARM_TO_COLD
-    return is_export and places.warm(stores, dataset).count(move.unit) >= move.row_count
+    return is_export and locations.warm(stores, dataset).count(move.unit) >= move.row_count
 
 
 def cancel(work: MoveContext, connection: Connection) -> None:
     """Record the trash collection of an open move. The documents that it has copied are still in their source."""
-    place = documents.trash_of(work)
+    place = collections.trash_of(work)
     if place.documents.exists(place.collection):
         side = "hot" if work.record.transition is Transition.EXPIRE else "warm"
         work.trash(connection, "documents", trash.trash_location(place, side))
@@ -51,7 +50,7 @@ def give_back(work: MoveContext, connection: Connection, way: UndoPlan) -> int:
     Documents of a warm unit may have been updated in place since, so their present version is the one that returns.
     Those that have been superseded in another unit, or deleted, stay in the trash.
     """
-    hot, warm, late = documents.hot_of(work), documents.warm_of(work), _late_ids(work, way)
+    hot, warm, late = collections.hot_of(work), collections.warm_of(work), _late_ids(work, way)
     is_updatable = way.present.tier is Tier.WARM and not way.is_missing
     gone = _superseded(work, connection) | _deleted_since(work, way, late)
     if is_updatable:
@@ -59,9 +58,9 @@ def give_back(work: MoveContext, connection: Connection, way: UndoPlan) -> int:
     for item in way.late:
         if way.is_missing and way.tier is Tier.HOT and item == way.late[-1]:  # newer than what left the hot tier
             _insert(hot, warm.read(work.unit))
-        batches = (documents.unseen(batch, gone) for batch in _read(work, item))
+        batches = (collections.unseen(batch, gone) for batch in _read(work, item))
         if is_updatable:
-            batches = (documents.unseen(b, {*ids(warm.documents.find(warm.collection, ids(b)))}) for b in batches)
+            batches = (collections.unseen(b, {*ids(warm.documents.find(warm.collection, ids(b)))}) for b in batches)
         _insert(hot if item.location.startswith("hot:") else warm, batches)
     return len(late - gone)
 
@@ -95,19 +94,19 @@ def _late_ids(work: MoveContext, way: UndoPlan) -> set[bytes]:
 
 def _merged(work: MoveContext, late: Set[bytes]) -> Iterator[RawBatch]:
     """Read the unit's warm documents that have these `_id`s."""
-    return (documents.unseen(batch, {*ids(batch)} - late) for batch in documents.warm_of(work).read(work.unit))
+    return (collections.unseen(batch, {*ids(batch)} - late) for batch in collections.warm_of(work).read(work.unit))
 
 
 def retire(work: MoveContext, connection: Connection, way: UndoPlan) -> None:
     """Record the warm documents of a unit that leaves the warm tier as trash, as an expiry does."""
     if way.tier in (Tier.HOT, Tier.EXPIRED):
-        location = trash.trash_location(documents.warm_of(work), "warm", work.unit)
+        location = trash.trash_location(collections.warm_of(work), "warm", work.unit)
         work.trash(connection, "documents", location, way.present.size_bytes)
 
 
 def reinstate(work: MoveContext, connection: Connection, way: UndoPlan, unit: Unit) -> UnitRecord:
     """Copy the unit's trashed documents to the warm collection, except those that have moved to another unit."""
-    warm = documents.warm_of(work)
+    warm = collections.warm_of(work)
     moved = _superseded(work, connection)
     if way.present.tier is Tier.WARM and not way.is_missing:  # the merged documents are in the hot collection again
         late = _late_ids(work, way)
@@ -116,7 +115,7 @@ def reinstate(work: MoveContext, connection: Connection, way: UndoPlan, unit: Un
             warm.documents.remove_unchanged(warm.collection, batch, warm.time_field)
     for item in filter(None, (way.copy, way.replaced)):
         if item.location != trash.trash_location(warm, "warm", unit):  # expired documents never left the collection
-            _insert(warm, (documents.unseen(batch, moved) for batch in _read(work, item)))
+            _insert(warm, (collections.unseen(batch, moved) for batch in _read(work, item)))
     count = warm.count(unit)
     return UnitRecord(unit, Tier.WARM, warm.collection, False, count, warm.documents.size_bytes(warm.collection, count))
 
@@ -125,7 +124,7 @@ def require_complete(work: MoveContext, way: UndoPlan) -> None:
     """Raise CorruptCopy if the trash has fewer documents than the lake object that it is to replace."""
     if way.copy and way.move.transition is Transition.WARM_TO_COLD:
         place = trash.open_trash(work.stores, work.dataset, way.copy)
-        kept = documents.warm_of(work).ids(work.unit) | (place.ids(work.unit) if place else set())
+        kept = collections.warm_of(work).ids(work.unit) | (place.ids(work.unit) if place else set())
         with work.stores.warm.transaction("list superseded of", work.unit.name, read_only=True) as connection:
             kept |= _superseded(work, connection)
         if (lacking := way.present.row_count - len(kept)) > 0:
@@ -141,11 +140,11 @@ def record_moved(work: MoveContext, connection: Connection, way: UndoPlan, recor
     kept: set[bytes] | None = None
     if way.present.tier is Tier.COLD and not way.is_missing and not is_out_of_lake(way.present):
         with suppress(errors.NotFound, errors.CorruptCopy):
-            batches = documents.file_batches(work.stores, work.dataset, way.present)
+            batches = collections.file_batches(work.stores, work.dataset, way.present)
             kept = {key for batch in batches for key in ids(batch)}
-    for batch in documents.file_batches(work.stores, work.dataset, record):
+    for batch in collections.file_batches(work.stores, work.dataset, record):
         left_out = set() if kept is None else {*ids(batch)} - kept
-        put_superseded(connection, record.unit, left_out.union(documents.moved_away(work, batch)))
+        put_superseded(connection, record.unit, left_out.union(collections.moved_away(work, batch)))
 
 
 def record_deleted(work: MoveContext, connection: Connection, way: UndoPlan, items: Iterable[TrashRecord]) -> None:

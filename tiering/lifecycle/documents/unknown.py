@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from datetime import datetime
 
-from tiering.lifecycle.documents import places
+from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.trash import is_trash, read_trash_location
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
 from tiering.model import Dataset, State, Tier, Unit
@@ -23,7 +23,7 @@ def find_unknown(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]:
     records = stores.ledger.units(dataset.name, fingerprints=False)
     items = (item for item in stores.ledger.trash(dataset.name) if item.store == "documents")
     trash = [read_trash_location(stores, item.location)[1:] for item in items]
-    warm = places.warm(stores, dataset)
+    warm = locations.warm(stores, dataset)
     units = [*(move.unit for move in moves), *(record.unit for record in records if record.tier is not Tier.EXPIRED)]
     spans = [span for collection, span in trash if span and collection == warm.collection]
     yield from _outside(warm, dataset, joined([*spans, *((unit.begin, unit.end) for unit in units)]))
@@ -35,7 +35,7 @@ def find_unknown(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]:
 
 
 def _outside(
-    place: places.DatasetCollection, dataset: Dataset, spans: list[tuple[datetime, datetime]]
+    place: locations.DatasetCollection, dataset: Dataset, spans: list[tuple[datetime, datetime]]
 ) -> Iterator[FsckFinding]:
     """Count the documents in the gaps between the known ranges, each of which is skipped with one index lookup."""
     at = place.documents.first_at_or_after(place.collection, place.time_field, None)

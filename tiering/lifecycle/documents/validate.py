@@ -18,7 +18,7 @@ from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
 from tiering.lifecycle.checkpoints.trial import field_columns
-from tiering.lifecycle.work import MoveContext
+from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Transition
 from tiering.policy.suites import INSIDE_UNIT
 from tiering.stores.bson.batches import RawBatch

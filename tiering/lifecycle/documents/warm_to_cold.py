@@ -8,14 +8,14 @@ from contextlib import closing, suppress
 
 import pyarrow as pa
 
-from tiering.lifecycle import lake_file
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
-from tiering.lifecycle.documents import collections as documents
+from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import record_source
 from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.effects import CheckedTransitionEffects
-from tiering.lifecycle.work import MoveContext, copied_at_check
+from tiering.lifecycle.lake import lake_file
+from tiering.lifecycle.move_context import MoveContext, copied_at_check
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
@@ -45,12 +45,14 @@ class DocumentWarmToCold(CheckedTransitionEffects):
 
     def verify(self, work: MoveContext) -> MoveRecord:
         """Read the whole object back and compare it with what was copied."""
-        documents.verify_file(work)
+        collections.verify_file(work)
         return work.verified(details=MoveDetails(fingerprint=work.record.details.copied_fingerprint))
 
     def commit(self, work: MoveContext) -> MoveRecord:
         """Publish the object. The warm documents are moved to the trash afterwards, by `retire_source`."""
-        work = documents.recopy_if_outdated(work, documents.warm_of(work), documents.file_ids, (self.copy, self.verify))
+        work = collections.recopy_if_outdated(
+            work, collections.warm_of(work), collections.file_ids, (self.copy, self.verify)
+        )
         with work.commit() as connection:
             record = lake_file.publish(work, connection, replaces=None)
             work.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
@@ -60,7 +62,7 @@ class DocumentWarmToCold(CheckedTransitionEffects):
 
 
 def _copy(work: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
-    with closing(read_ahead(documents.warm_of(work).read(work.unit))) as batches:
+    with closing(read_ahead(collections.warm_of(work).read(work.unit))) as batches:
         return write_file(work, batches, validator)
 
 
@@ -72,7 +74,7 @@ def write_file(
     Raises:
         CheckpointFailed: the documents failed validation; nothing was uploaded.
     """
-    tally, untyped = documents.DocumentTally(), Counter[str]()
+    tally, untyped = collections.DocumentTally(), Counter[str]()
     state = State.SEALED if validator else State.COPIED
 
     def rows() -> Iterator[pa.RecordBatch]:

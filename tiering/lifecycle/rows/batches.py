@@ -12,12 +12,12 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.columns import record_layout, wanted
 from tiering.lifecycle.install import follow_columns
+from tiering.lifecycle.schema.columns import record_layout, wanted
 from tiering.model import Dataset
 from tiering.stores.ledger.columns import has_followed
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, fetch, identifier, mapped
 from tiering.stores.postgres.rows import catalog
 from tiering.stores.postgres.rows.transfer import TransferTable, read_members, travelling
@@ -74,7 +74,7 @@ class BatchConnection:
                    SET LOCAL lock_timeout = {}; LOCK TABLE ONLY {} IN ROW EXCLUSIVE MODE; SET LOCAL lock_timeout = {};
                    SET LOCAL synchronous_commit = off; SET LOCAL enable_seqscan = off;
                    SET LOCAL tiering.moving = 'on'; SET LOCAL tiering.late = 'replace'""",
-                tables.sealed_parent(self.dataset.name),
+                partitions.sealed_parent(self.dataset.name),
                 sql.Literal(TABLE_LOCK_MS), sql.SQL(", ONLY ").join(map(identifier, locked)), sql.Literal(ROW_LOCK_MS),
             )  # fmt: skip
             if _signature(connection, self.dataset) != self.signature:
@@ -137,7 +137,7 @@ def open_batches(stores: Stores, dataset: Dataset, ours: str) -> Iterator[BatchC
                 unknown |= {
                     (one.name, c.name) for c in layout.require_compatible() if c.unknown_until and not c.nullable
                 }
-                if not has_followed(connection, tables.sealed_parent(one.name), wanted(layout.stored)):
+                if not has_followed(connection, partitions.sealed_parent(one.name), wanted(layout.stored)):
                     follow_columns(stores, one, layout)
             members = tuple(read_members(connection, dataset, ours, unknown))
         yield BatchConnection(connection, dataset, members, signature)

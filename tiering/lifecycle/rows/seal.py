@@ -13,15 +13,14 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.row_obstacles import require_movable
-from tiering.lifecycle.row_survey import may_leave
+from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.planning.row_survey import may_leave
 from tiering.lifecycle.rows.batches import BatchConnection, open_batches
-from tiering.lifecycle.work import MoveContext
+from tiering.lifecycle.schema.row_obstacles import require_movable
 from tiering.model import State
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.trash import mark_undone
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres import times
+from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows import catalog, sealed, transfer
 
@@ -46,9 +45,9 @@ def seal_rows(
         with batches.transaction() as connection:
             if not (is_empty := sealed.drop_if_empty(connection, work.dataset, table)):
                 sealed.add_key(connection, table, work.dataset.key)  # the checkpoint reports why, if it cannot
-                tables.fence(connection, table)
+                partitions.fence(connection, table)
                 on_fenced(work, connection, table)
-            size = tables.size_bytes(connection, table)
+            size = partitions.size_bytes(connection, table)
     if not is_empty:
         return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
     if not is_complete:
@@ -69,10 +68,10 @@ def _open_table(work: MoveContext) -> str:
         stores.hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
         stores.ledger.require_lease(ledger, work.record)
-        found = tables.find(connection, dataset, tables.sealed_parent(dataset.name), unit)
+        found = partitions.find(connection, dataset, partitions.sealed_parent(dataset.name), unit)
         if found is None:
             return sealed.create_sealed(connection, dataset, unit)
-        if unit.generation > 1 and found.name != tables.hot_partition(unit):
+        if unit.generation > 1 and found.name != partitions.hot_partition(unit):
             raise errors.CommitConflict("seal", str(unit), f"{found.name} is not retired yet", "Run it again.")
         sealed.unfence(connection, found.name)
         return found.name
@@ -84,11 +83,11 @@ def _fill(work: MoveContext, batches: BatchConnection) -> bool:
     with batches.transaction() as connection:
         is_heap = catalog.is_heap(connection, first.table)
         is_by_time = not is_heap or catalog.has_index(connection, first.table, [dataset.time_column])
-        is_unique = tables.unique_key_covers(connection, dataset.table, dataset.key)
+        is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key)
     for _ in range(PASSES):
         with batches.transaction() as connection:
             # A row that has been taken may have been written again. The first pass runs faster without the index.
-            has_rows = tables.has_rows(connection, first.ours)
+            has_rows = partitions.has_rows(connection, first.ours)
             replaces = is_unique and has_rows and sealed.add_key(connection, first.ours, dataset.key)
         is_whole = is_by_time
         for chosen in _by_time(work, batches, is_heap) if is_by_time else _by_position(batches, due):

@@ -16,11 +16,13 @@ from datetime import datetime
 from functools import partial
 
 from tiering.errors import NotOwner, NotReconciled, ObjectLocked, TieringError, TransientError
-from tiering.lifecycle import erased, holds, marks, rehydrate
-from tiering.lifecycle.audit import anchor_head
+from tiering.lifecycle.compliance import erased, holds
+from tiering.lifecycle.compliance.audit import anchor_head
 from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.integrity.validation_results import RESULTS_MAX
+from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.plan.marks import LAKE
-from tiering.lifecycle.results import RESULTS_MAX
 from tiering.lifecycle.sweep import leftovers, trash
 from tiering.lifecycle.sweep.lake import sweep_lake
 from tiering.lifecycle.sweep.leftovers import unused_stage_tables as unused_stage_tables

@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import datetime
 
 from tiering.errors import NotFound
-from tiering.lifecycle.damage import check_object, compare_listing
+from tiering.lifecycle.integrity.damage import check_object, compare_listing
 from tiering.lifecycle.sweep import successors
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
 from tiering.lifecycle.sweep.trash import reclaim

@@ -15,10 +15,9 @@ from tiering.model.table_time import time_of
 from tiering.policy.spans import joined, overlaps, subtract
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import existing
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, fetch
-from tiering.stores.postgres.empty import drop_empty, list_empty, note_empty
+from tiering.stores.postgres.empty_partitions import drop_empty, list_empty, note_empty
 from tiering.stores.redis import reads, sessions
 
 log = logging.getLogger(__name__)
@@ -41,7 +40,7 @@ def unused_stage_tables(stores: Stores) -> Iterator[tuple[Postgres, str, int]]:
             )
         # Moves of all datasets: one that is temporarily removed from the policy file still has its open moves.
         moves = stores.ledger.moves(None, OPEN_STATES)
-        in_use = {tables.stage_table(move.unit, kind) for move in moves for kind in STAGE_KINDS}
+        in_use = {partitions.stage_table(move.unit, kind) for move in moves for kind in STAGE_KINDS}
         yield from ((database, name, size) for name, size in sorted(staged) if name not in in_use)
 
 
@@ -51,7 +50,7 @@ def sweep_stage(stores: Stores, dry_run: bool) -> list[SweepResult]:
     for database, name, size in unused_stage_tables(stores):
         if not dry_run:
             with database.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-                tables.drop(connection, name)
+                partitions.drop(connection, name)
         swept.append(SweepResult(database.name, name, size, "left by a crashed run"))
     return swept
 
@@ -63,15 +62,15 @@ def sweep_empty(stores: Stores, dataset: Dataset, now: datetime, dry_run: bool) 
     """
     if dataset.table:
         return _sweep_chunks(stores, dataset, dry_run)
-    parent, grace_begins = tables.hot_parent(dataset), subtract(now, stores.policies.grace)
+    parent, grace_begins = partitions.hot_parent(dataset), subtract(now, stores.policies.grace)
     with stores.hot.transaction("list empty partitions of", dataset.name, read_only=True) as connection:
         empty = list_empty(connection, parent)
         # Skip partitions that a user created with another name or length.
         noted_at = {
             part.name: empty[part.name]
-            for part in tables.partitions(connection, dataset, parent)
+            for part in partitions.partitions(connection, dataset, parent)
             if part.name in empty and part.begin and part.end and part.end <= now
-            if part.name == tables.hot_partition(Unit(dataset.name, part.begin, part.end))
+            if part.name == partitions.hot_partition(Unit(dataset.name, part.begin, part.end))
         }
     over = [name for name, at in noted_at.items() if at and at <= grace_begins]
     if not dry_run:
@@ -89,15 +88,15 @@ def _sweep_chunks(stores: Stores, dataset: Dataset, dry_run: bool) -> list[Sweep
     """Drop the chunks of an owner's hypertable that moves have emptied. An owner's empty partitions stay."""
     swept = []
     with stores.hot.transaction("list chunks of", dataset.table) as connection:
-        chunks = existing.chunks(connection, dataset.table)
+        chunks = owner_partitions.chunks(connection, dataset.table)
     moved = joined(stores.ledger.bounds(dataset.name)) if chunks else []
     for name, *bounds in chunks:
         begin, end = (time_of(dataset, bound) for bound in bounds)
         if not (begin and end and overlaps(begin, end, moved)):
             continue
         with stores.hot.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            size, is_empty = tables.size_bytes(connection, name), not tables.has_rows(connection, name)
-            if is_empty and (dry_run or existing.drop_empty_chunk(connection, dataset.table, name)):
+            size, is_empty = partitions.size_bytes(connection, name), not partitions.has_rows(connection, name)
+            if is_empty and (dry_run or owner_partitions.drop_empty_chunk(connection, dataset.table, name)):
                 swept.append(SweepResult("hot", name, size, "empty chunk"))
     return swept
 

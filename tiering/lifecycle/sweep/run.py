@@ -9,7 +9,7 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle import marks
+from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.stores.ledger.records import TrashRecord
 from tiering.stores.ledger.trash import lock_items

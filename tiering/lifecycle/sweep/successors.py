@@ -12,9 +12,9 @@ from datetime import datetime
 from functools import cache, partial
 
 from tiering.errors import NotFound, TransientError
-from tiering.lifecycle.damage import check_object
-from tiering.lifecycle.documents import places
-from tiering.lifecycle.readable import is_out_of_lake
+from tiering.lifecycle.documents import locations
+from tiering.lifecycle.integrity.damage import check_object
+from tiering.lifecycle.lake.readable import is_out_of_lake
 from tiering.lifecycle.sweep.run import SweepRun
 from tiering.model import Dataset, Form, Tier
 from tiering.stores.lake.compact import list_compacted
@@ -23,7 +23,7 @@ from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.objects.inventory import LANES, has
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 
 
 def missing(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
@@ -45,7 +45,7 @@ def _missing_warm(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord
     if not warm:
         return {}
     if dataset.form is Form.DOCUMENTS:
-        place = places.warm(stores, dataset)
+        place = locations.warm(stores, dataset)
 
         def is_empty(record: UnitRecord) -> bool:
             first = place.documents.first_at_or_after(place.collection, place.time_field, record.unit.begin)
@@ -54,8 +54,8 @@ def _missing_warm(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord
         empty = [record.unit for record in warm if record.row_count and is_empty(record)]
         return {unit.begin: f"{place.collection} has no documents of {unit.name}" for unit in empty}
     with stores.warm.transaction("list partitions of", dataset.name, read_only=True) as connection:
-        parents = (tables.warm_parent(dataset.name), tables.compressed_parent(dataset.name))
-        attached = {child for parent in parents for child in tables.children(connection, parent)}
+        parents = (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name))
+        attached = {child for parent in parents for child in partitions.children(connection, parent)}
     return {r.unit.begin: f"{r.location} is not attached to the warm table" for r in warm if r.location not in attached}
 
 

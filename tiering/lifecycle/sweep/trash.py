@@ -10,7 +10,7 @@ from functools import partial
 from psycopg2.extensions import connection as Connection
 
 from tiering.errors import ObjectLocked
-from tiering.lifecycle.documents import places
+from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.trash import read_trash_location
 from tiering.lifecycle.sweep import successors
 from tiering.lifecycle.sweep.restore_window import has_database_backups, restorable_until
@@ -19,11 +19,11 @@ from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, Form, State, Tier, Unit
 from tiering.model.document_time import time_field
 from tiering.policy.spans import subtract, unit_of
-from tiering.stores.ledger import trash as ledger
+from tiering.stores.ledger import trash
 from tiering.stores.ledger.objects import forget_objects, list_objects
 from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, TrashRecord, UnitRecord
 from tiering.stores.ledger.units import units
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, lock_name
 
 log = logging.getLogger(__name__)
@@ -79,7 +79,7 @@ def _incomplete(run: SweepRun, dataset: Dataset, item: TrashRecord, record: Unit
     until = item.trashed_at + UNUSUAL_KEEP
     if not item.location.startswith("hot:") or record is None or record.tier is not Tier.WARM or until <= run.now:
         return ""
-    count = places.warm(run.stores, dataset).count(record.unit)
+    count = locations.warm(run.stores, dataset).count(record.unit)
     text = f"until {until:%Y-%m-%d %H:%M}Z, because {record.unit.name} has {count:,} of {record.row_count:,} documents"
     return text if count < record.row_count else ""
 
@@ -109,7 +109,7 @@ def _listed(items: Sequence[TrashRecord]) -> list[SweepResult]:
 def reclaim(run: SweepRun, connection: Connection, items: Sequence[TrashRecord]) -> list[SweepResult]:
     """Record that claimed copies are gone, and list them."""
     for item in items:
-        ledger.reclaim(connection, item, run.actor)
+        trash.reclaim(connection, item, run.actor)
         log.info("reclaimed location=%s bytes=%d", item.location, item.size_bytes)
     return _listed(items)
 
@@ -118,11 +118,11 @@ def _drop_table(run: SweepRun, item: TrashRecord) -> list[SweepResult]:
     with run.claim([item]) as (connection, free):
         if free and item.store == "hot":
             _drop_hot(run, item)
-        elif free and tables.parent_of(connection, item.location):  # it is a unit's copy again
-            ledger.take_back(connection, free)
+        elif free and partitions.parent_of(connection, item.location):  # it is a unit's copy again
+            trash.take_back(connection, free)
             return []
         elif free:
-            tables.drop(connection, item.location)
+            partitions.drop(connection, item.location)
         return reclaim(run, connection, free)
 
 
@@ -134,7 +134,7 @@ def _drop_hot(run: SweepRun, item: TrashRecord) -> None:
         # With two databases, a crash after the commit leaves the hot copy attached under its original name.
         if move and not any(later.move_id > move.move_id and later.source == move.source for later in moves):
             hot_to_warm.retire_hot(connection, item.dataset, move.source, item.location)
-        tables.drop(connection, item.location)
+        partitions.drop(connection, item.location)
 
 
 def _drop_hidden(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[SweepResult]:
@@ -144,9 +144,9 @@ def _drop_hidden(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[Swe
     with run.claim([item]) as (connection, free):
         if not free:
             return []
-        open_move = ledger.block_moves(connection, Unit(dataset.name, *span), "sweep")
+        open_move = trash.block_moves(connection, Unit(dataset.name, *span), "sweep")
         if any(record.tier is not Tier.EXPIRED for record in units(connection, dataset.name, item.begin)):
-            ledger.take_back(connection, free)
+            trash.take_back(connection, free)
             return []
         if open_move and run.stores.ledger.move(open_move).target:
             return [SweepResult.kept(item.store, item.location, "a move is writing to this range")]
@@ -159,7 +159,7 @@ def _drop_collection(run: SweepRun, dataset: Dataset, name: str, items: Sequence
     documents, collection, _ = read_trash_location(run.stores, name)
     with run.claim(items) as (connection, free):
         lock_name(connection, f"tiering.sweep.{name}")
-        if len(free) == ledger.count_in(connection, name) > 0:
+        if len(free) == trash.count_in(connection, name) > 0:
             documents.drop(collection)
             return reclaim(run, connection, free)
         spans = {item: span for item in free if (span := read_trash_location(run.stores, item.location)[2])}

@@ -8,13 +8,13 @@ from __future__ import annotations
 from contextlib import closing
 
 from tiering.lifecycle.effects import TransitionEffects
-from tiering.lifecycle.lake_file import read_rows
-from tiering.lifecycle.work import MoveContext, compared_columns, fingerprint_of, require_equal
+from tiering.lifecycle.lake.lake_file import read_rows
+from tiering.lifecycle.move_context import MoveContext, compared_columns, fingerprint_of, require_equal
 from tiering.model import State, Tier
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.postgres import fingerprint as pghash
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.warm.segments import Segments, array_columns
 
 
@@ -25,7 +25,7 @@ class TableCompression(TransitionEffects):
         """Record the source. A warm partition has rejected writes since it was created."""
         unit = work.home(Tier.WARM)
         with work.stores.warm.transaction("measure", str(work.unit)) as connection:
-            size = tables.size_bytes(connection, unit.location) or unit.size_bytes
+            size = partitions.size_bytes(connection, unit.location) or unit.size_bytes
         return work.advance_and_commit(State.SEALED, source=unit.location, bytes_before=size, row_count=unit.row_count)
 
     def copy(self, work: MoveContext) -> MoveRecord:
@@ -75,7 +75,7 @@ class TableCompression(TransitionEffects):
         """Replace the rows with the compressed copy."""
         unit = work.home(Tier.WARM)
         with work.commit() as connection:
-            trash = tables.trash_table(work.unit, work.record.move_id, "rows")
+            trash = partitions.trash_table(work.unit, work.record.move_id, "rows")
             location, left = work.stores.warm_tables.swap_compressed(
                 connection, work.dataset, unit, work.record.target, trash
             )

@@ -8,19 +8,18 @@ from __future__ import annotations
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.columns import record_layout, wanted
 from tiering.lifecycle.install import follow_columns
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.rows.seal import seal_rows
-from tiering.lifecycle.work import MoveContext
+from tiering.lifecycle.schema.columns import record_layout, wanted
 from tiering.model import Dataset, State, Transition
 from tiering.stores.ledger.columns import has_followed
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import existing, late_guard
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.adopt import adopt_rows, has_late_rows
+from tiering.stores.postgres import late_guard, owner_partitions, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
+from tiering.stores.postgres.late_rows import adopt_rows, has_late_rows
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.rows.sealed import add_key
 
@@ -33,16 +32,18 @@ Columns = list[tuple[int, str, str, bool]]
 def seal(work: MoveContext) -> MoveRecord:
     """Seal what the owner's table has of a unit. That can be a partition in a merge too, if it was created again."""
     hot, dataset, unit = work.stores.hot, work.dataset, work.unit
-    table = tables.hot_partition(unit)
+    table = partitions.hot_partition(unit)
     with hot.transaction("seal", str(unit)) as connection:
-        sealed = tables.find(connection, dataset, tables.sealed_parent(dataset.name), unit)
-        partition = tables.find(connection, dataset, dataset.table, unit)
+        sealed = partitions.find(connection, dataset, partitions.sealed_parent(dataset.name), unit)
+        partition = partitions.find(connection, dataset, dataset.table, unit)
         if sealed and unit.generation > 1 and sealed.name != table:
             raise errors.CommitConflict("seal", str(unit), f"{sealed.name} is not retired yet", "Run it again.")
         if sealed:
-            is_by_rows = not existing.fence_version(connection, table := sealed.name)
+            is_by_rows = not owner_partitions.fence_version(connection, table := sealed.name)
         else:
-            is_small = tables.size_bytes(connection, tables.late_partition(connection, dataset)) <= AT_ONCE_BYTES_MAX
+            is_small = (
+                partitions.size_bytes(connection, partitions.late_partition(connection, dataset)) <= AT_ONCE_BYTES_MAX
+            )
             is_by_rows = not partition and not (is_small and has_late_rows(connection, unit, dataset))
     if is_by_rows:
         return seal_rows(work, _guard)
@@ -54,16 +55,16 @@ def seal(work: MoveContext) -> MoveRecord:
         add_key(connection, table, dataset.key)  # the checkpoint reports why, if it cannot
     with hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         _guard(work, connection, table)
-        size = tables.size_bytes(connection, table)
+        size = partitions.size_bytes(connection, table)
     return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
 
 
 def follow(stores: Stores, dataset: Dataset) -> Columns:
     """Apply the owner's latest migration to our tables. Return the columns for `require_unaltered`."""
     with stores.hot.transaction("describe", dataset.name) as connection:
-        columns, layout = tables.numbered_columns(connection, dataset.hot_table), record_layout(stores, dataset)
+        columns, layout = partitions.numbered_columns(connection, dataset.hot_table), record_layout(stores, dataset)
         layout.require_compatible()
-        is_current = has_followed(connection, tables.sealed_parent(dataset.name), wanted(layout.stored))
+        is_current = has_followed(connection, partitions.sealed_parent(dataset.name), wanted(layout.stored))
     if not is_current:
         follow_columns(stores, dataset, layout)
     return columns
@@ -71,48 +72,48 @@ def follow(stores: Stores, dataset: Dataset) -> Columns:
 
 def require_unaltered(connection: Connection, dataset: Dataset, columns: Columns) -> None:
     """Raise CommitConflict if the locked hot table's columns have changed since `follow`."""
-    if tables.numbered_columns(connection, dataset.hot_table) != columns:
+    if partitions.numbered_columns(connection, dataset.hot_table) != columns:
         raise errors.CommitConflict("lock", dataset.hot_table, "it was altered meanwhile", "Run it again.")
 
 
 def _prepare(work: MoveContext, partition: str) -> None:
     """Record the partition's name, and validate its bounds, so that it need not be scanned while writers wait."""
     with work.stores.hot.transaction("describe", partition) as connection:
-        objects = existing.own_objects(connection, partition)
+        objects = owner_partitions.own_objects(connection, partition)
     work.advance_and_commit(State.PLANNED, details=MoveDetails(partition=partition, partition_objects=tuple(objects)))
     with work.stores.hot.transaction("seal", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if problem := existing.stuck_partitions(connection, work.dataset.table).get(partition):
+        if problem := owner_partitions.stuck_partitions(connection, work.dataset.table).get(partition):
             raise errors.SchemaMismatch("seal", str(work.unit), *problem)
         lock_briefly(connection, partition)
-        if not tables.add_bounds_check(connection, partition, work.unit, work.dataset):
+        if not partitions.add_bounds_check(connection, partition, work.unit, work.dataset):
             return
     with work.stores.hot.transaction("validate", partition) as connection:
-        tables.validate_bounds(connection, partition)
+        partitions.validate_bounds(connection, partition)
 
 
 def _take(work: MoveContext, partition: str, table: str) -> None:
     """Make a partition, or else the unit's rows in the default partition, the sealed `table`."""
-    dataset, unit, sealed = work.dataset, work.unit, tables.sealed_parent(work.dataset.name)
+    dataset, unit, sealed = work.dataset, work.unit, partitions.sealed_parent(work.dataset.name)
     columns = follow(work.stores, dataset)
     with (
         work.stores.warm.transaction("seal", str(unit)) as ledger,
         work.stores.hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
         work.stores.ledger.require_lease(ledger, work.record)
-        others = [partition, *existing.referenced(connection, partition)] if partition else []
-        lock_briefly(connection, dataset.table, tables.late_partition(connection, dataset), sealed, *others)
+        others = [partition, *owner_partitions.referenced(connection, partition)] if partition else []
+        lock_briefly(connection, dataset.table, partitions.late_partition(connection, dataset), sealed, *others)
         require_unaltered(connection, dataset, columns)
         if partition:
-            tables.detach(connection, dataset.table, partition)
-            tables.drop_foreign_keys(connection, partition)
-            existing.disown(connection, partition, dataset.key)
-            tables.rename(connection, partition, table)
+            partitions.detach(connection, dataset.table, partition)
+            partitions.drop_foreign_keys(connection, partition)
+            owner_partitions.disown(connection, partition, dataset.key)
+            partitions.rename(connection, partition, table)
         else:
-            tables.create_like(connection, table, dataset.table, unit, dataset)
+            partitions.create_like(connection, table, dataset.table, unit, dataset)
             adopt_rows(connection, table, unit, dataset)
-            existing.disown(connection, table, dataset.key)
-        tables.fence(connection, table)
-        tables.attach(connection, sealed, table, unit, dataset)
+            owner_partitions.disown(connection, table, dataset.key)
+        partitions.fence(connection, table)
+        partitions.attach(connection, sealed, table, unit, dataset)
         if work.record.transition is Transition.HOT_TO_WARM:
             late_guard.add_units(connection, dataset, [(unit.begin, unit.end)], table)
 

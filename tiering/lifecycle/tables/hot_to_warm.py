@@ -13,14 +13,13 @@ from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
 from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.install import create_units
+from tiering.lifecycle.move_context import MoveContext, both, fingerprint_of, verify_copy
 from tiering.lifecycle.rows.seal import seal_rows
 from tiering.lifecycle.tables import detach
-from tiering.lifecycle.work import MoveContext, both, fingerprint_of, verify_copy
 from tiering.model import State, Tier, Transition
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.postgres import copy as pgcopy
-from tiering.stores.postgres import late_guard
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
 from tiering.stores.postgres.locks import lock_exclusively
 
@@ -56,7 +55,7 @@ class TableHotToWarm(CheckedTransitionEffects):
         """Validate the sealed rows with one scan in the hot database."""
         source, dataset, columns, before = work.record.source, work.dataset, work.columns(), work.row_count_before()
         with work.stores.hot.transaction("check", str(work.unit), read_only=True) as connection:
-            is_unique = tables.unique_key_covers(connection, source, dataset.key)
+            is_unique = partitions.unique_key_covers(connection, source, dataset.key)
             relation, is_late = identifier(source), work.record.transition is Transition.MERGE
             return run_checkpoint(
                 connection, relation, dataset, work.unit, columns, before, is_unique, "sealed", is_late=is_late
@@ -65,8 +64,8 @@ class TableHotToWarm(CheckedTransitionEffects):
     def copy(self, work: MoveContext) -> MoveRecord:
         """Stream the rows into a stage table of the warm database. With one database there is nothing to copy."""
         if work.stores.is_one_database:
-            return work.advance_and_commit(State.COPIED, target=tables.warm_partition(work.unit))
-        stage = tables.stage_table(work.unit, "rows")
+            return work.advance_and_commit(State.COPIED, target=partitions.warm_partition(work.unit))
+        stage = partitions.stage_table(work.unit, "rows")
         rows = copy_to_stage(work, work.record.source, stage)
         return work.advance_and_commit(State.COPIED, target=stage, row_count=rows)
 
@@ -88,14 +87,14 @@ class TableHotToWarm(CheckedTransitionEffects):
             table = work.record.target
             if work.stores.is_one_database:
                 table = work.record.source
-                tables.detach(connection, tables.sealed_parent(work.dataset.name), table)
+                partitions.detach(connection, partitions.sealed_parent(work.dataset.name), table)
             location = work.stores.warm_tables.put(connection, work.dataset, work.unit, table)
-            size = tables.size_bytes(connection, location)
+            size = partitions.size_bytes(connection, location)
             rows = work.record.row_count
             work.stores.ledger.put_unit(connection, UnitRecord(work.unit, Tier.WARM, location, False, rows, size))
             work.audit(connection, "hot-to-warm", rows=rows, location=location)
             if not work.stores.is_one_database:
-                trash = tables.trash_table(work.unit, work.record.move_id, "hot")
+                trash = partitions.trash_table(work.unit, work.record.move_id, "hot")
                 work.trash(connection, "hot", trash, work.record.bytes_before)
             return work.advance(connection, State.COMMITTED, target=location, bytes_after=size)
 
@@ -104,34 +103,34 @@ def _add_bounds_constraint(work: MoveContext) -> None:
     """Give the partition a validated CHECK of its bounds, so that attaching it needs no scan. Users' may lack one."""
     hot, subject = work.stores.hot, f"bounds of {work.unit}"
     with hot.transaction("state", subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        partition = tables.find(connection, work.dataset, tables.hot_parent(work.dataset), work.unit)
-        if partition is None or not tables.add_bounds_check(connection, partition.name, work.unit, work.dataset):
+        partition = partitions.find(connection, work.dataset, partitions.hot_parent(work.dataset), work.unit)
+        if partition is None or not partitions.add_bounds_check(connection, partition.name, work.unit, work.dataset):
             return
     with hot.transaction("validate", subject) as connection:
-        tables.validate_bounds(connection, partition.name)
+        partitions.validate_bounds(connection, partition.name)
 
 
-def _fence(work: MoveContext) -> tables.Partition | None:
-    hot, sealed = tables.hot_parent(work.dataset), tables.sealed_parent(work.dataset.name)
+def _fence(work: MoveContext) -> partitions.Partition | None:
+    hot, sealed = partitions.hot_parent(work.dataset), partitions.sealed_parent(work.dataset.name)
     with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        partition = tables.find(connection, work.dataset, hot, work.unit)
+        partition = partitions.find(connection, work.dataset, hot, work.unit)
         if partition:
-            lock_exclusively(connection, hot, partition.name, tables.late_partition(connection, work.dataset))
-            tables.detach(connection, hot, partition.name)
-            tables.drop_foreign_keys(connection, partition.name)
-            tables.fence(connection, partition.name)
-            tables.attach(connection, sealed, partition.name, work.unit, work.dataset)
+            lock_exclusively(connection, hot, partition.name, partitions.late_partition(connection, work.dataset))
+            partitions.detach(connection, hot, partition.name)
+            partitions.drop_foreign_keys(connection, partition.name)
+            partitions.fence(connection, partition.name)
+            partitions.attach(connection, sealed, partition.name, work.unit, work.dataset)
             late_guard.add_units(connection, work.dataset, [(work.unit.begin, work.unit.end)], partition.name)
-        return partition or tables.find(connection, work.dataset, sealed, work.unit)
+        return partition or partitions.find(connection, work.dataset, sealed, work.unit)
 
 
 def create_stage(work: MoveContext, stage: str) -> None:
     """Create an empty stage table in the warm database, replacing that of an earlier attempt."""
     with work.stores.warm.transaction("stage", str(work.unit)) as connection:
         work.stores.ledger.require_lease(connection, work.record)
-        tables.drop(connection, stage)
-        parent = tables.warm_parent(work.dataset.name)
-        tables.create_like(connection, stage, parent, work.unit, work.dataset)
+        partitions.drop(connection, stage)
+        parent = partitions.warm_parent(work.dataset.name)
+        partitions.create_like(connection, stage, parent, work.unit, work.dataset)
 
 
 def copy_to_stage(work: MoveContext, source: str, stage: str) -> int:
@@ -152,16 +151,16 @@ def retire_source(work: MoveContext) -> None:
         return
     if work.record.details.undone_generation:  # a sealed table of its source's name belongs to a later move
         return
-    trash = tables.trash_table(work.unit, work.record.move_id, "hot")
+    trash = partitions.trash_table(work.unit, work.record.move_id, "hot")
     with work.stores.hot.transaction("settle", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         retire_hot(connection, work.dataset.name, work.record.source, trash)
 
 
 def retire_hot(connection: Connection, dataset: str, source: str, trash: str) -> None:
     """Move a sealed table to the trash schema, if it is still attached."""
-    sealed = tables.sealed_parent(dataset)
+    sealed = partitions.sealed_parent(dataset)
     # Lock before checking: two runs may retire the same copy.
-    tables.lock(connection, sealed, "ACCESS EXCLUSIVE")
-    if tables.parent_of(connection, source) == sealed:
-        tables.detach(connection, sealed, source)
-        tables.rename(connection, source, trash)
+    partitions.lock(connection, sealed, "ACCESS EXCLUSIVE")
+    if partitions.parent_of(connection, source) == sealed:
+        partitions.detach(connection, sealed, source)
+        partitions.rename(connection, source, trash)

@@ -10,13 +10,13 @@ from __future__ import annotations
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle import lake_file, readable
 from tiering.lifecycle.checkpoints import CheckpointReport
-from tiering.lifecycle.columns import recorded_fingerprint
 from tiering.lifecycle.effects import CheckedTransitionEffects
+from tiering.lifecycle.lake import lake_file, readable
+from tiering.lifecycle.move_context import MoveContext, fingerprint_of, require_equal, verify_copy
 from tiering.lifecycle.rows.seal import seal_rows
+from tiering.lifecycle.schema.columns import recorded_fingerprint
 from tiering.lifecycle.tables import detach, hot_to_warm
-from tiering.lifecycle.work import MoveContext, fingerprint_of, require_equal, verify_copy
 from tiering.model import Column, Fingerprint, State, Tier
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.ledger.move_details import MoveDetails
@@ -24,8 +24,7 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to
 from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.adopt import adopt_rows
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
     execute_format,
@@ -33,6 +32,7 @@ from tiering.stores.postgres.connection import (
     identifier,
     names,
 )
+from tiering.stores.postgres.late_rows import adopt_rows
 from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.warm.rehydrate import forget_copy
 
@@ -47,16 +47,16 @@ class TableMerge(CheckedTransitionEffects):
             return seal_rows(work)
         if work.dataset.table:
             return detach.seal(work)
-        table = tables.hot_partition(work.unit)
-        parent, sealed = tables.hot_parent(work.dataset), tables.sealed_parent(work.dataset.name)
+        table = partitions.hot_partition(work.unit)
+        parent, sealed = partitions.hot_parent(work.dataset), partitions.sealed_parent(work.dataset.name)
         with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            if not tables.exists(connection, table):
-                tables.create_like(connection, table, parent, work.unit, work.dataset)
+            if not partitions.exists(connection, table):
+                partitions.create_like(connection, table, parent, work.unit, work.dataset)
                 lock_exclusively(connection, sealed)
                 adopt_rows(connection, table, work.unit, work.dataset)
-                tables.fence(connection, table)
-                tables.attach(connection, sealed, table, work.unit, work.dataset)
-            size = tables.size_bytes(connection, table)
+                partitions.fence(connection, table)
+                partitions.attach(connection, sealed, table, work.unit, work.dataset)
+            size = partitions.size_bytes(connection, table)
         return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
 
     def check(self, work: MoveContext) -> CheckpointReport:
@@ -104,7 +104,7 @@ class TableMerge(CheckedTransitionEffects):
     def commit(self, work: MoveContext) -> MoveRecord:
         """Replace the old copy with the merged one and retire the late rows."""
         old, stage = work.home(), work.record.details.stage_table
-        trash = tables.trash_table(work.unit, work.record.move_id, "hot")
+        trash = partitions.trash_table(work.unit, work.record.move_id, "hot")
         with work.commit() as connection:
             # Lock the sealed table before the warm one, as readers of the live view do; the other order could deadlock.
             if work.stores.is_one_database:
@@ -119,7 +119,7 @@ class TableMerge(CheckedTransitionEffects):
 
 def stage_unit(work: MoveContext, old: UnitRecord) -> str:
     """Copy the rows of a unit's present copy to a new stage table, and return its name."""
-    stage, stored = tables.stage_table(work.unit, "rows"), work.stored_columns()
+    stage, stored = partitions.stage_table(work.unit, "rows"), work.stored_columns()
     hot_to_warm.create_stage(work, stage)
     if old.tier is Tier.COLD:
         readable.require_readable(work.stores, old, work.now)
@@ -140,7 +140,7 @@ def swap(work: MoveContext, connection: Connection, old: UnitRecord, stage: str)
     if old.tier is Tier.WARM:
         work.trash_partition(connection, old, "old")
     location = work.stores.warm_tables.put(connection, work.dataset, work.unit, stage)
-    size = tables.size_bytes(connection, location)
+    size = partitions.size_bytes(connection, location)
     work.stores.ledger.put_unit(
         connection, UnitRecord(work.unit, Tier.WARM, location, False, work.record.row_count, size)
     )
@@ -148,9 +148,9 @@ def swap(work: MoveContext, connection: Connection, old: UnitRecord, stage: str)
 
 
 def _retire_table(work: MoveContext, connection: Connection, table: str, kind: str) -> None:
-    if tables.exists(connection, table):
-        trash = tables.trash_table(work.unit, work.record.move_id, kind)
-        tables.rename(connection, table, trash)
+    if partitions.exists(connection, table):
+        trash = partitions.trash_table(work.unit, work.record.move_id, kind)
+        partitions.rename(connection, table, trash)
         work.trash(connection, "warm", trash)
 
 
@@ -158,7 +158,7 @@ def _late_in_warm(work: MoveContext) -> str:
     """Return a table in the warm database that holds the late rows: the sealed table itself, or a copy of it."""
     if work.stores.is_one_database:
         return work.record.source
-    stage = tables.stage_table(work.unit, "late")
+    stage = partitions.stage_table(work.unit, "late")
     hot_to_warm.copy_to_stage(work, work.record.source, stage)
     return stage
 

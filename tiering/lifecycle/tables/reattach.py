@@ -12,16 +12,15 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.rows.give_back import ReturnedRows, give_back
+from tiering.lifecycle.move_context import retrying
+from tiering.lifecycle.rows.return_rows import ReturnedRows, give_back
 from tiering.lifecycle.tables.detach import follow, require_unaltered
-from tiering.lifecycle.work import retrying
 from tiering.model import Dataset, State, Unit
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import existing, late_guard
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.adopt import adopt_rows, without_triggers
+from tiering.stores.postgres import late_guard, owner_partitions, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, identifier, names
+from tiering.stores.postgres.late_rows import adopt_rows, without_triggers
 from tiering.stores.postgres.locks import lock_briefly
 
 _patiently = retrying(errors.CommitConflict, attempts=8, pause=0.05)
@@ -37,9 +36,9 @@ def reattach(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> Return
     """
     moves = [move for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin) if move.details.partition]
     known = max(moves, key=lambda move: move.move_id).details if moves else MoveDetails()
-    name = known.partition if dataset.table else tables.hot_partition(replace(unit, generation=1))
+    name = known.partition if dataset.table else partitions.hot_partition(replace(unit, generation=1))
     with stores.hot.transaction("find", str(unit)) as connection:
-        present = tables.find(connection, dataset, dataset.hot_table, unit)
+        present = partitions.find(connection, dataset, dataset.hot_table, unit)
     if not name and not present:  # its rows were in the default partition
         if not (returned := give_back(stores, dataset, table)).problem:
             with stores.hot.transaction("untier", str(unit)) as connection:
@@ -50,40 +49,42 @@ def reattach(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> Return
             return ReturnedRows(_patiently(_fill, stores, dataset, unit, table, present.name))
         return ReturnedRows(_patiently(_attach, stores, dataset, unit, table, name, known.partition_objects))
     except errors.TieringError as exc:
-        if not existing.is_violation(exc):
+        if not owner_partitions.is_violation(exc):
             raise
         return ReturnedRows(0, f"{dataset.hot_table} refuses rows of {table}: {exc.cause}")
 
 
 def _attach(stores: Stores, dataset: Dataset, unit: Unit, table: str, name: str, objects: list[list[str]]) -> int:
-    parent, copy, columns = dataset.hot_table, tables.stage_table(unit, "back"), follow(stores, dataset)
+    parent, copy, columns = dataset.hot_table, partitions.stage_table(unit, "back"), follow(stores, dataset)
     _drop(stores, copy)
     with stores.hot.transaction("copy", table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        tables.fence(connection, table)
-        version = existing.fence_version(connection, table)
-        tables.create_like(connection, copy, parent, unit, dataset)
+        partitions.fence(connection, table)
+        version = owner_partitions.fence_version(connection, table)
+        partitions.create_like(connection, copy, parent, unit, dataset)
         connection.commit()  # a migration of the parent need not wait for the rows
         count = _insert(connection, dataset, table, copy)
-        existing.recreate(connection, copy, objects, "index", "grant")
+        owner_partitions.recreate(connection, copy, objects, "index", "grant")
         execute_format(connection, "ANALYZE {}", copy)
     try:
         _add_foreign_keys(stores, parent, copy, objects)
         with stores.hot.transaction("attach", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            late, sealed = tables.late_partition(connection, dataset), tables.sealed_parent(dataset.name)
-            lock_briefly(connection, parent, late, sealed, table, copy, *existing.referenced(connection, parent))
+            late, sealed = partitions.late_partition(connection, dataset), partitions.sealed_parent(dataset.name)
+            lock_briefly(
+                connection, parent, late, sealed, table, copy, *owner_partitions.referenced(connection, parent)
+            )
             require_unaltered(connection, dataset, columns)
-            if existing.fence_version(connection, table) != version:
+            if owner_partitions.fence_version(connection, table) != version:
                 raise errors.CommitConflict("attach", name, "rows were deleted meanwhile", "Run it again.")
-            if tables.has_rows(connection, late):
+            if partitions.has_rows(connection, late):
                 execute_format(connection, "DELETE FROM {} o USING {} n WHERE {}", copy, late, _same_key(dataset))
                 execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")  # pending checks forbid ALTER TABLE
                 adopt_rows(connection, copy, unit, dataset)
-            tables.drop(connection, table)
-            tables.rename(connection, copy, name)
-            existing.copy_owner(connection, name, parent)
-            tables.attach(connection, parent, name, unit, dataset)
+            partitions.drop(connection, table)
+            partitions.rename(connection, copy, name)
+            owner_partitions.copy_owner(connection, name, parent)
+            partitions.attach(connection, parent, name, unit, dataset)
             if dataset.table:
-                existing.remove_traces(connection, name, copy)
+                owner_partitions.remove_traces(connection, name, copy)
             late_guard.remove_unit(connection, unit)
     finally:
         _patiently(_drop, stores, copy)
@@ -92,22 +93,22 @@ def _attach(stores: Stores, dataset: Dataset, unit: Unit, table: str, name: str,
 
 def _drop(stores: Stores, stage: str) -> None:
     with stores.hot.transaction("drop", stage, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if others := existing.referenced(connection, stage):
+        if others := owner_partitions.referenced(connection, stage):
             lock_briefly(connection, *others)
-        tables.drop(connection, stage)
+        partitions.drop(connection, stage)
 
 
 def _add_foreign_keys(stores: Stores, parent: str, copy: str, objects: list[list[str]]) -> None:
     with stores.hot.transaction("add foreign keys to", copy, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        keys = existing.foreign_keys(connection, parent)
-        lock_briefly(connection, copy, *existing.referenced(connection, parent))
+        keys = owner_partitions.foreign_keys(connection, parent)
+        lock_briefly(connection, copy, *owner_partitions.referenced(connection, parent))
         for name, _, definition in keys:
             add = "ALTER TABLE {} ADD CONSTRAINT {} {} NOT VALID"
             execute_format(connection, add, copy, sql.Identifier(name), sql.SQL(definition))
-        existing.recreate(connection, copy, objects, "reference")
+        owner_partitions.recreate(connection, copy, objects, "reference")
     unchecked = {name for name, _, definition in keys if definition.endswith(("NOT VALID", "NOT ENFORCED"))}
     with stores.hot.transaction("validate", copy) as connection:
-        for name in sorted({name for name, _, _ in existing.foreign_keys(connection, copy)} - unchecked):
+        for name in sorted({name for name, _, _ in owner_partitions.foreign_keys(connection, copy)} - unchecked):
             execute_format(connection, "ALTER TABLE {} VALIDATE CONSTRAINT {}", copy, sql.Identifier(name))
 
 
@@ -115,28 +116,28 @@ def _fill(stores: Stores, dataset: Dataset, unit: Unit, table: str, partition: s
     """Insert the rows into a partition that the owner has created again."""
     columns = follow(stores, dataset)
     with stores.hot.transaction("fill", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        tables.lock(connection, table, "SHARE")
+        partitions.lock(connection, table, "SHARE")
         execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")
         with without_triggers(connection, partition):
             count = _insert(connection, dataset, table, partition)
-        lock_briefly(connection, tables.sealed_parent(dataset.name), table)
+        lock_briefly(connection, partitions.sealed_parent(dataset.name), table)
         require_unaltered(connection, dataset, columns)
-        tables.drop(connection, table)
+        partitions.drop(connection, table)
         late_guard.remove_unit(connection, unit)
     return count
 
 
 def _insert(connection: Connection, dataset: Dataset, table: str, into: str) -> int:
     """Copy the rows whose keys are absent. A NOT NULL column that was added after they left gets its default."""
-    written = [name for name, how in tables.generated_kinds(connection, into).items() if not how]
-    required = {name for name, _, is_not_null in tables.described_columns(connection, into) if is_not_null}
-    defaults = {name: text for name, text in tables.column_defaults(connection, into).items() if name in required}
+    written = [name for name, how in partitions.generated_kinds(connection, into).items() if not how]
+    required = {name for name, _, is_not_null in partitions.described_columns(connection, into) if is_not_null}
+    defaults = {name: text for name, text in partitions.column_defaults(connection, into).items() if name in required}
     values = (sql.SQL("coalesce({}, {})").format(sql.Identifier(n), sql.SQL(defaults.get(n, "NULL"))) for n in written)
     statement = sql.SQL(
         """INSERT INTO {0} ({1}) OVERRIDING SYSTEM VALUE
            SELECT {2} FROM {3} o WHERE {4} OR NOT EXISTS (SELECT FROM {0} n WHERE {5})"""
     )
-    listed, is_empty = sql.SQL(", ").join(values), sql.Literal(not tables.has_rows(connection, into))
+    listed, is_empty = sql.SQL(", ").join(values), sql.Literal(not partitions.has_rows(connection, into))
     return execute(
         connection,
         statement.format(identifier(into), names(written), listed, identifier(table), is_empty, _same_key(dataset)),

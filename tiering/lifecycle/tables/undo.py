@@ -8,18 +8,18 @@ from contextlib import contextmanager, nullcontext
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.columns import initial_defaults, wanted, wanted_compressed
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan
+from tiering.lifecycle.schema.columns import initial_defaults, wanted, wanted_compressed
 from tiering.lifecycle.tables import hot_to_warm
-from tiering.lifecycle.work import MoveContext
 from tiering.model import Tier, Unit
-from tiering.stores.ledger import trash as ledger
+from tiering.stores.ledger import trash
 from tiering.stores.ledger.columns import follow, tag_columns
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.adopt import return_rows
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch_value, identifier
+from tiering.stores.postgres.late_rows import return_rows
 
 
 def is_there(stores: Stores, item: TrashRecord, move: MoveRecord) -> bool:
@@ -27,11 +27,11 @@ def is_there(stores: Stores, item: TrashRecord, move: MoveRecord) -> bool:
     database = stores.hot if item.store == "hot" else stores.warm
     with database.transaction("find", item.location, read_only=True) as connection:
         is_sealed = item.store == "hot" and _is_sealed(connection, move.source, item.dataset)
-        return is_sealed or tables.exists(connection, item.location)
+        return is_sealed or partitions.exists(connection, item.location)
 
 
 def _is_sealed(connection: Connection, table: str, dataset: str) -> bool:
-    return table.startswith("hot.") and tables.parent_of(connection, table) == tables.sealed_parent(dataset)
+    return table.startswith("hot.") and partitions.parent_of(connection, table) == partitions.sealed_parent(dataset)
 
 
 @contextmanager
@@ -45,13 +45,13 @@ def in_hot(work: MoveContext, connection: Connection) -> Iterator[Connection]:
 
 def cancel(work: MoveContext, connection: Connection) -> None:
     """Give back the late rows that an open move has sealed. Its stage tables are left to the sweep."""
-    name, sealed = work.dataset.name, tables.hot_partition(work.unit)
-    trash = tables.trash_table(work.unit, work.record.move_id, "hot")
+    name, sealed = work.dataset.name, partitions.hot_partition(work.unit)
+    trash = partitions.trash_table(work.unit, work.record.move_id, "hot")
     with in_hot(work, connection) as hot:
         if work.unit.generation > 1 and _is_sealed(hot, sealed, name):
             _return_rows(work, hot, sealed, {})
             hot_to_warm.retire_hot(hot, name, sealed, trash)
-        if tables.exists(hot, trash):
+        if partitions.exists(hot, trash):
             work.trash(connection, "hot", trash, work.record.bytes_before)
 
 
@@ -63,9 +63,9 @@ def give_back(work: MoveContext, connection: Connection, way: UndoPlan) -> int:
     sources, count = {move.move_id: move.source for move in way.moves}, 0
     for item in way.late:
         with in_hot(work, connection) as hot:
-            if not tables.exists(hot, item.location):
+            if not partitions.exists(hot, item.location):
                 hot_to_warm.retire_hot(hot, work.dataset.name, sources[item.move_id], item.location)
-            _return_rows(work, hot, item.location, ledger.field_ids(connection, item))
+            _return_rows(work, hot, item.location, trash.field_ids(connection, item))
             count += _count(hot, "count(*)", item.location)
     return count
 
@@ -76,7 +76,7 @@ def _return_rows(work: MoveContext, hot: Connection, table: str, field_ids: Mapp
 
 def trashed_names(work: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]) -> dict[str, str]:
     """Map the hot table's columns to a trashed table's by field id, because they may have been renamed since."""
-    present = {name for name, _, _ in tables.described_columns(hot, table)}
+    present = {name for name, _, _ in partitions.described_columns(hot, table)}
     then = {field_id: name for name, field_id in field_ids.items()}
     names = {c.name: then.get(c.field_id, "") if field_ids else c.name for c in work.columns()}
     return {new: old for new, old in names.items() if old in present}
@@ -84,7 +84,7 @@ def trashed_names(work: MoveContext, hot: Connection, table: str, field_ids: Map
 
 def retire(work: MoveContext, connection: Connection, way: UndoPlan) -> None:
     """Move the present warm table to the trash, unless it is missing."""
-    if way.present.tier is Tier.WARM and tables.parent_of(connection, way.present.location):
+    if way.present.tier is Tier.WARM and partitions.parent_of(connection, way.present.location):
         work.trash_partition(connection, way.present, "undone")
 
 
@@ -93,24 +93,24 @@ def reinstate(work: MoveContext, connection: Connection, way: UndoPlan, unit: Un
     assert way.copy is not None, "a table's unit returns to the warm tier only with a copy"
     table, dataset, warm = way.copy.location, work.dataset, work.stores.warm_tables
     columns = wanted(work.stored_columns())
-    present = {name for name, _, _ in tables.described_columns(connection, table)}
+    present = {name for name, _, _ in partitions.described_columns(connection, table)}
     is_compressed = {"unit_begin", "segment", "row_count"} <= present - {column.name for column in columns}
     if is_compressed:
         types = warm.compressed_types(dataset, work.stored_columns())
         columns = wanted_compressed(work.stored_columns(), types)
-    tag_columns(connection, table, {n: i for n, i in ledger.field_ids(connection, way.copy).items() if n in present})
+    tag_columns(connection, table, {n: i for n, i in trash.field_ids(connection, way.copy).items() if n in present})
     follow(connection, table, columns)
-    parent = tables.compressed_parent(dataset.name) if is_compressed else tables.warm_parent(dataset.name)
-    tables.copy_not_null(connection, table, parent)
+    parent = partitions.compressed_parent(dataset.name) if is_compressed else partitions.warm_parent(dataset.name)
+    partitions.copy_not_null(connection, table, parent)
     rows = _count(connection, "sum(row_count)" if is_compressed else "count(*)", table)
     if is_compressed:
-        location = f"{tables.warm_partition(unit)}_packed"
-        tables.rename(connection, table, location)
-        tables.attach(connection, parent, location, unit, "unit_begin")
+        location = f"{partitions.warm_partition(unit)}_packed"
+        partitions.rename(connection, table, location)
+        partitions.attach(connection, parent, location, unit, "unit_begin")
     else:
         location = warm.put(connection, dataset, unit, table)
-    ledger.take_back(connection, [way.copy])
-    return UnitRecord(unit, Tier.WARM, location, is_compressed, rows, tables.size_bytes(connection, location))
+    trash.take_back(connection, [way.copy])
+    return UnitRecord(unit, Tier.WARM, location, is_compressed, rows, partitions.size_bytes(connection, location))
 
 
 def _count(connection: Connection, aggregate: str, table: str) -> int:

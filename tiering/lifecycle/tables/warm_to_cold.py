@@ -11,12 +11,12 @@ from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, ru
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
 from tiering.lifecycle.effects import CheckedTransitionEffects
-from tiering.lifecycle.lake_file import publish, verify_object, warm_relation, write_object
-from tiering.lifecycle.work import MoveContext, copied_at_check
+from tiering.lifecycle.lake.lake_file import publish, verify_object, warm_relation, write_object
+from tiering.lifecycle.move_context import MoveContext, copied_at_check
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.suite_files import load_suite
 
 
@@ -56,9 +56,9 @@ class TableWarmToCold(CheckedTransitionEffects):
         warm, dataset, unit, columns = work.stores.warm, work.dataset, work.unit, work.stored_columns()
         relation = warm_relation(work, columns)
         # A compressed copy was verified against a partition of the warm table, whose key the server enforced.
-        keyed = tables.warm_parent(dataset.name) if work.home(Tier.WARM).is_compressed else work.record.source
+        keyed = partitions.warm_parent(dataset.name) if work.home(Tier.WARM).is_compressed else work.record.source
         with warm.transaction("find key of", str(unit), read_only=True) as connection:
-            is_unique = tables.unique_key_covers(connection, keyed, dataset.key)
+            is_unique = partitions.unique_key_covers(connection, keyed, dataset.key)
 
         def scan() -> CheckpointReport:
             with warm.transaction("check", str(unit), read_only=True) as connection:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
-from tiering.lifecycle import results
+from tiering.lifecycle.integrity import validation_results
 from tiering.manual import resolve_citations
 from tiering.model.text import format_bytes, one_line, plural, significant
 from tiering.monitor.plan.data_map import TIERS
@@ -62,7 +62,9 @@ _ENVIRONMENT = Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
-_ENVIRONMENT.globals.update(TIERS=TIERS, shown=shown, result_page=results.page_of, result_index=results.index_of)
+_ENVIRONMENT.globals.update(
+    TIERS=TIERS, shown=shown, result_page=validation_results.page_of, result_index=validation_results.index_of
+)
 _ENVIRONMENT.filters.update(
     bytes=format_bytes,
     plural=plural,

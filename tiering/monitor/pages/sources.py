@@ -12,9 +12,9 @@ from typing import Generic, TypeVar
 
 from tiering import errors
 from tiering.context import load_policies
-from tiering.lifecycle import results
+from tiering.lifecycle.integrity import validation_results
 from tiering.lifecycle.plan.moves import plan_moves
-from tiering.lifecycle.survey import dataset_named, pins_of, survey
+from tiering.lifecycle.planning.survey import dataset_named, pins_of, survey
 from tiering.model import Move, Prices, Residence, Stay
 from tiering.monitor.coverage import CoverageCollector
 from tiering.monitor.data_map import collect_maps
@@ -123,7 +123,7 @@ class PageSources:
         homes, newest = survey(stores, dataset)
         plan = plan_moves(dataset, homes, newest, now, pins=pins_of(stores, dataset, now))
         moves, stays = {one.unit.begin: one for one in plan.moves}, {one.unit.begin: one for one in plan.stays}
-        checked = results.newest_by_unit(stores.warm, name)
+        checked = validation_results.newest_by_unit(stores.warm, name)
         with stores.warm.transaction("list moves of", name, read_only=True) as connection:
             runs = last_runs(connection, name)
         return [

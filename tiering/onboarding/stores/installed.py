@@ -19,8 +19,7 @@ from tiering.lifecycle.stores.mark_holders import COLLECTION as MARKS
 from tiering.model import Dataset
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import mapped
-from tiering.stores.postgres import existing
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import execute_format, fetch, fetch_value
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.locks import lock_briefly
@@ -110,11 +109,11 @@ def dependents(connection: Connection, datasets: Collection[str]) -> list[str]:
 def drop_late_table(connection: Connection, dataset: str) -> None:
     """Drop the late table that a child or an owner's table was given, unless it has rows."""
     late = f"hot.{dataset}_late"
-    if tables.exists(connection, late):
-        parent = tables.parent_of(connection, late)
-        lock_briefly(connection, *filter(None, [parent]), late, *existing.referenced(connection, late))
-        if not tables.has_rows(connection, late):
-            tables.drop(connection, late)
+    if partitions.exists(connection, late):
+        parent = partitions.parent_of(connection, late)
+        lock_briefly(connection, *filter(None, [parent]), late, *owner_partitions.referenced(connection, late))
+        if not partitions.has_rows(connection, late):
+            partitions.drop(connection, late)
 
 
 def list_triggers(connection: Connection) -> list[tuple[str, list[str]]]:

@@ -14,8 +14,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset
 from tiering.onboarding.plan.candidates import TieringCandidate, TimeColumn, epoch_format, may_be_time
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres import times
+from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, identifier, mapped
 from tiering.stores.postgres.rows.catalog import TREE, has_index
 
@@ -74,7 +73,7 @@ class DatabaseReflection:
         self.tables = {row[0]: TieringCandidate("table", *row) for row in fetch(connection, _TABLES)}
         self._dimensions: dict[str, str] = {}
         self._compressed: set[str] = set()
-        has_timescale = tables.exists(connection, "timescaledb_information.dimensions")
+        has_timescale = partitions.exists(connection, "timescaledb_information.dimensions")
         for name, column, is_compressed, size in fetch(connection, _HYPERTABLES) if has_timescale else ():
             self._dimensions[name] = column
             if is_compressed and name in self.tables:
@@ -91,7 +90,7 @@ class DatabaseReflection:
         unique = {str(primary["name"]): list[str | None](primary["constrained_columns"])} if primary["name"] else {}
         unique |= {str(index["name"]): index["column_names"] for index in indexes}
         keys = (list(filter(None, columns)) for columns in unique.values())
-        key = next((key for key in keys if tables.unique_key_covers(self.connection, table, key)), [])
+        key = next((key for key in keys if partitions.unique_key_covers(self.connection, table, key)), [])
         parents = [
             (f"{one['referred_schema']}.{one['referred_table']}", one["options"].get("ondelete") == "CASCADE")
             for one in foreign
@@ -100,11 +99,11 @@ class DatabaseReflection:
 
     def dimension(self, table: str) -> str | None:
         """Return the column by whose ranges a table is divided into partitions or chunks."""
-        return self._dimensions.get(table) or tables.partition_column(self.connection, table)
+        return self._dimensions.get(table) or partitions.partition_column(self.connection, table)
 
     def time_columns(self, table: str) -> Iterator[TimeColumn]:
         """Yield the dates and timestamps, and the numbers whose name and values are those of a time."""
-        for name, pg_type, is_required in tables.described_columns(self.connection, table):
+        for name, pg_type, is_required in partitions.described_columns(self.connection, table):
             if pg_type == "date" or (pg_type.startswith("timestamp") and pg_type.endswith("zone")):
                 is_indexed = has_index(self.connection, table, [name])
                 yield TimeColumn(name, needs_zone="without" in pg_type, is_required=is_required, is_indexed=is_indexed)
@@ -115,12 +114,12 @@ class DatabaseReflection:
 
     def views(self, table: str) -> list[str]:
         """List the views and materialized views that read a table, directly or not."""
-        return [name for (name,) in fetch(self.connection, _VIEWS, {"table": tables.regclass(table)})]
+        return [name for (name,) in fetch(self.connection, _VIEWS, {"table": partitions.regclass(table)})]
 
     def count_days(self, dataset: Dataset) -> dict[datetime | None, float]:
         """Estimate the rows per day from a sample of pages. Compressed chunks cannot be sampled, and are read."""
         heap = f"{TREE} SELECT sum(pg_relation_size(id))::float8 FROM tree"
-        size = fetch_value(self.connection, heap, {"table": tables.regclass(dataset.table)})
+        size = fetch_value(self.connection, heap, {"table": partitions.regclass(dataset.table)})
         part = 1.0 if dataset.table in self._compressed else SAMPLE_BYTES / max(SAMPLE_BYTES, size)
         sample = sql.SQL("TABLESAMPLE SYSTEM ({}) REPEATABLE (0)" * (part < 1)).format(sql.Literal(100 * part))
         day = times.period_of(sql.Identifier(dataset.time_column), dataset)

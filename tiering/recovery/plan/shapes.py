@@ -1,6 +1,6 @@
 """Compare the schema of a restored server with the primary's: extensions, roles, grants, tables and indexes.
 
-A shape maps each schema object to its description; see `stores/servers/shapes.py`. It contains no data.
+A shape maps each schema object to its description; see `stores/servers/schema_shapes.py`. It contains no data.
 """
 
 from __future__ import annotations

@@ -23,19 +23,19 @@ from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.primary import confirm_primary
 from tiering.backup.sources import sources_of
 from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services, restored
-from tiering.embedded.needs import OPTIONAL_SERVICES
+from tiering.embedded.required_servers import OPTIONAL_SERVICES
 from tiering.embedded.stack import Report
 from tiering.embedded.state import StackState
-from tiering.lifecycle import marks
+from tiering.lifecycle.integrity import marks
 from tiering.model.backup import BackupKind, StoreName
 from tiering.model.reconcile import Reconciled
 from tiering.model.text import plural
-from tiering.recovery import live
+from tiering.recovery import return_to_service
 from tiering.recovery.rebuild import configuration, lake
 from tiering.recovery.rebuild.plan import RebuildPlan, RebuildStep, as_text
 from tiering.recovery.rebuild.survey import RebuildMachine, make_plan, require_empty
 from tiering.settings import ENV_FILE, Settings, load_recovery_settings, load_settings
-from tiering.stores.postgres.restored import mark_as_replacement
+from tiering.stores.postgres.restore_settings import mark_as_replacement
 
 log = logging.getLogger(__name__)
 
@@ -120,7 +120,7 @@ def rebuild(
     machine: RebuildMachine,
     plan: RebuildPlan,
     actor: str,
-    erase_again: live.EraseAgain,
+    erase_again: return_to_service.EraseAgain,
     start: Callable[[], object] | None,
 ) -> RebuildResult:
     """Run a plan, or what an interrupted run has left of it. After an error, the servers are left running.
@@ -201,7 +201,7 @@ class _RebuildRun:
             text = backups.restore(self._request(step, str(data)))
             mark_as_replacement(data)
             report(step.name, "replaying the WAL")
-            self._record(step, live.without_start_hint(text))
+            self._record(step, return_to_service.without_start_hint(text))
         report(step.name, f"restored {self.journal.details[step.name]}")
 
     def _restore(self, step: RebuildStep, settings: Settings) -> str:
@@ -240,14 +240,14 @@ class _RebuildRun:
         self.journal.details[step.name] = text
         self.journal.save(self.machine.directory)
 
-    def reconcile(self, settings: Settings, actor: str, erase_again: live.EraseAgain) -> Reconciled:
+    def reconcile(self, settings: Settings, actor: str, erase_again: return_to_service.EraseAgain) -> Reconciled:
         """Reconcile and save the result, because a second reconcile would not report every loss again."""
         machine, now = self.machine, datetime.now(UTC)
         machine.report("reconcile", "comparing the ledger with the other stores")
-        with live.opened(settings) as stores:
+        with return_to_service.opened(settings) as stores:
             if locked := lake.lock_by_policy(stores, machine.restorable, self.journal.plan, now):
                 machine.report("lake", f"locked {plural(locked, 'object')} by the policy: the backup records no locks")
-            self.journal.reconciled = reconciled = live.resume(stores, now, actor, erase_again)
+            self.journal.reconciled = reconciled = return_to_service.resume(stores, now, actor, erase_again)
         self.journal.save(machine.directory)
         return reconciled
 

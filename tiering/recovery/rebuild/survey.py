@@ -21,17 +21,16 @@ from tiering.backup.lake.take import inventory
 from tiering.backup.lake.upload import find_lost_buckets
 from tiering.backup.sources import database_of, servers_of
 from tiering.backup.vault.opening import bucket_of
-from tiering.embedded.needs import OPTIONAL_SERVICES
 from tiering.embedded.ports import is_port_free
 from tiering.embedded.postgres import USER
 from tiering.embedded.processes import inherited_environment
 from tiering.embedded.programs import choose_program
+from tiering.embedded.required_servers import OPTIONAL_SERVICES
 from tiering.embedded.stack import REGIONS, SERVICES, Report
 from tiering.embedded.state import StackState
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.policy.usage import MONGODB, stores_named
 from tiering.recovery.rebuild import configuration
-from tiering.recovery.rebuild.earlier import EarlierCatalogue, find_cutoff
 from tiering.recovery.rebuild.plan import (
     RebuildPlan,
     RebuildStep,
@@ -41,6 +40,7 @@ from tiering.recovery.rebuild.plan import (
     find_logins,
     in_order,
 )
+from tiering.recovery.rebuild.vault_cutoff import EarlierCatalogue, find_cutoff
 from tiering.settings import ENV_FILE, RecoverySettings, load_url
 from tiering.stores.mongo.server.connection import places_of
 

@@ -9,12 +9,13 @@ from datetime import datetime
 from typing import Protocol
 
 from tiering import errors
-from tiering.lifecycle import holds, marks
 from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.compliance import holds
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.install import install_schemas
-from tiering.lifecycle.marks import Divergence
-from tiering.lifecycle.work import retrying
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.integrity.marks import Divergence
+from tiering.lifecycle.move_context import retrying
 from tiering.model import Dataset, Form
 from tiering.model.reconcile import Loss, Reconciled, Repair
 from tiering.recovery.reconcile import documents, iceberg, lake, tables, untiered

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from tiering.lifecycle import readable
-from tiering.lifecycle.documents import collections, places, rehydrate, trash
-from tiering.lifecycle.documents.places import DatasetCollection
+from tiering.lifecycle.documents import collections, locations, rehydrate, trash
+from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.install import install_dataset
+from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.marks import HOT_MONGO, WARM_MONGO
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.model import Tier, TimeFormat, Unit
@@ -64,7 +64,7 @@ def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
     if run.found and not run.dry_run:
         install_dataset(run.stores, run.dataset)
         _forget_read_copies(run)
-    counted = places.count_by_unit(places.warm(run.stores, run.dataset), run.dataset)
+    counted = locations.count_by_unit(locations.warm(run.stores, run.dataset), run.dataset)
     in_warm, trashed = Counter({unit.begin: count for unit, count in counted.items()}), _list_trash(run)
     unsettled = set(objects.unsettled())
     _repeat_undos(run, trashed)
@@ -76,7 +76,7 @@ def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
     cold = sum(r.row_count for r in run.units.values() if r.tier is Tier.COLD and not objects.is_missing(r))
     missing.count_unrecorded_loss(run, HOT_MONGO, cold + in_warm.total())
     there = {one.location for some in trashed.values() for one in some}
-    warm_range = f"warm:{places.warm(run.stores, run.dataset).collection}@"
+    warm_range = f"warm:{locations.warm(run.stores, run.dataset).collection}@"
     kept = {location for _, location in run.trashed if location.startswith(warm_range)}
     run.correct_trash("documents", (there | _keep_deleted(run)).__contains__, kept)
 
@@ -103,7 +103,7 @@ def _keep_deleted(run: ReconcileRun) -> set[str]:
 
 def _repeat_undos(run: ReconcileRun, trashed: dict[datetime, list[TrashedDocuments]]) -> None:
     """Give the documents of undone moves back to the hot collection again, if it has gone back to before the undo."""
-    hot, undone = places.hot(run.stores, run.dataset), run.undone_sources(HOT_MONGO)
+    hot, undone = locations.hot(run.stores, run.dataset), run.undone_sources(HOT_MONGO)
     for one in (one for some in trashed.values() for one in some if one.location in undone):
         if run.does(one.unit, f"gave {one.location} back to the hot collection again"):
             for batch in one.read():
@@ -151,7 +151,7 @@ class _UnitRepair:
         self, run: ReconcileRun, objects: DatasetObjects, begin: datetime, trashed: list[TrashedDocuments], in_warm: int
     ) -> None:
         self.run, self.objects, self.trashed, self.in_warm = run, objects, trashed, in_warm
-        self.hot, self.warm = places.hot(run.stores, run.dataset), places.warm(run.stores, run.dataset)
+        self.hot, self.warm = locations.hot(run.stores, run.dataset), locations.warm(run.stores, run.dataset)
         record = run.units.get(begin)
         self.unit = record.unit if record else Unit(run.dataset.name, *unit_of(begin, run.dataset.unit))
         self.warm_range = trash.trash_location(self.warm, "warm", self.unit)

@@ -14,12 +14,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tiering import errors
-from tiering.lifecycle.columns import record_layout
 from tiering.lifecycle.definitions.check import count_dependent_units
 from tiering.lifecycle.definitions.pin import drop_companions
 from tiering.lifecycle.documents.collections import fingerprint_file
-from tiering.lifecycle.lake_file import fetched, lake_key
-from tiering.lifecycle.work import compared_columns
+from tiering.lifecycle.lake.lake_file import fetched, lake_key
+from tiering.lifecycle.move_context import compared_columns
+from tiering.lifecycle.schema.columns import record_layout
 from tiering.model import Column, Form, LakeColumn, StorageClass, Tier, Unit
 from tiering.recovery.plan.columns import columns_from_footers
 from tiering.recovery.plan.reconcile import LakeObject, is_named_after, renumbered

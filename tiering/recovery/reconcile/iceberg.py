@@ -9,9 +9,9 @@ from __future__ import annotations
 from contextlib import suppress
 
 from tiering import errors
-from tiering.lifecycle.columns import record_layout
-from tiering.lifecycle.lake_file import ensure_table
-from tiering.lifecycle.readable import is_out_of_lake
+from tiering.lifecycle.lake.lake_file import ensure_table
+from tiering.lifecycle.lake.readable import is_out_of_lake
+from tiering.lifecycle.schema.columns import record_layout
 from tiering.model import Form, Tier
 from tiering.model.text import plural
 from tiering.recovery.reconcile.lake import DatasetObjects

@@ -9,9 +9,9 @@ from datetime import datetime
 from functools import cached_property
 
 from tiering.backup.lake.repair import VAULT, ObjectRepair
-from tiering.lifecycle import readable
-from tiering.lifecycle.damage import check_object, compare_listing
-from tiering.lifecycle.erased import erased_objects
+from tiering.lifecycle.compliance.erased import erased_objects
+from tiering.lifecycle.integrity.damage import check_object, compare_listing
+from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES
 from tiering.lifecycle.plan.scrub import ARCHIVE_CLASSES, count_within_budget
 from tiering.lifecycle.plan.storage_class import known_class

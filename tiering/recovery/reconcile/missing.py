@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable
 
 from tiering import errors
-from tiering.lifecycle import marks
-from tiering.lifecycle.undo import return_to_superseded
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.undo.undo_unit import return_to_superseded
 from tiering.model.text import plural
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun

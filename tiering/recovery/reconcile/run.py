@@ -11,9 +11,9 @@ from functools import cached_property
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.documents import rehydrate
-from tiering.lifecycle.marks import Divergence
+from tiering.lifecycle.integrity.marks import Divergence
 from tiering.lifecycle.plan.marks import DivergenceKind
-from tiering.lifecycle.undo import UNUSUAL_KEEP
+from tiering.lifecycle.undo.undo_unit import UNUSUAL_KEEP
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.model.reconcile import Loss, Repair
 from tiering.model.text import plural

@@ -12,12 +12,12 @@ from datetime import datetime, timedelta
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.columns import initial_defaults, read_layout
 from tiering.lifecycle.install import install_dataset
-from tiering.lifecycle.late_writes import follow_ledger
 from tiering.lifecycle.plan.grid import overlapping
 from tiering.lifecycle.plan.marks import HOT_POSTGRES, NEW_LEDGER
-from tiering.lifecycle.stored_rows import copy_rows
+from tiering.lifecycle.schema.columns import initial_defaults, read_layout
+from tiering.lifecycle.schema.late_writes import follow_ledger
+from tiering.lifecycle.tables.stored_rows import copy_rows
 from tiering.model import Column, Tier, Unit
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, LATEST, unit_of
@@ -27,9 +27,9 @@ from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import GIVEN_BACK, LOCK_WAIT_MS, ReconcileRun
 from tiering.recovery.stores import ledger
 from tiering.stores.ledger.units import audit
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.adopt import return_rows
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import mapped
+from tiering.stores.postgres.late_rows import return_rows
 from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.children import count_child_rows
@@ -52,7 +52,7 @@ def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
         _repair_cold(run, objects, begin)
     found = sum(record.row_count for record in run.units.values() if not objects.is_missing(record))
     if run.is_ahead(HOT_POSTGRES):
-        found += _count(run, tables.sealed_parent(run.dataset.name))  # committed, but perhaps not retired
+        found += _count(run, partitions.sealed_parent(run.dataset.name))  # committed, but perhaps not retired
     needed = {table for move_id, unit, table in retired if move_id > objects.move_of(unit.begin)}
     for _, unit, _ in retired:
         run.cancel_move(unit)  # it would retire its rows under the same name
@@ -89,7 +89,7 @@ def _separate(run: ReconcileRun) -> None:
         return bounds[0] not in held
 
     with run.stores.hot.transaction("survey", name, read_only=True) as connection:
-        parts = {(p.begin, p.end) for p in tables.hot_and_sealed(connection, run.dataset) if p.begin and p.end}
+        parts = {(p.begin, p.end) for p in partitions.hot_and_sealed(connection, run.dataset) if p.begin and p.end}
     units = {(record.unit.begin, record.unit.end): record for record in run.units.values()}
     strays = {bounds for pair in overlapping([*parts, *units]) for bounds in pair} - units.keys()
     strays = set(filter(is_free, sorted(strays)))
@@ -120,7 +120,7 @@ def _repair_cold(run: ReconcileRun, objects: DatasetObjects, begin: datetime) ->
         or missing.return_to_trash(run, record)
     ):
         was_hot = run.was_hot(HOT_POSTGRES, record.unit)
-        found = _count(run, tables.hot_parent(run.dataset), record.unit) if was_hot else 0
+        found = _count(run, partitions.hot_parent(run.dataset), record.unit) if was_hot else 0
         missing.give_up(run, objects, record, found, lambda: run.replace(record.unit, None, "is hot again"))
 
 
@@ -131,24 +131,24 @@ def _is_unknown_to_database(run: ReconcileRun, objects: DatasetObjects, begin: d
         installed_at = ledger.installed_at(connection)
     if installed_at is None or installed_at > objects.listed[latest.location].modified_at + CLOCK_SKEW:
         return True  # a new database, not a restored one
-    parents = tables.hot_parent(run.dataset), tables.sealed_parent(run.dataset.name)
+    parents = partitions.hot_parent(run.dataset), partitions.sealed_parent(run.dataset.name)
     return not any(_count(run, parent, latest.unit) for parent in parents)
 
 
 def _count(run: ReconcileRun, table: str, unit: Unit | None = None) -> int:
     """Count the rows of a table of the hot database, or a unit's rows in it; 0 if there is no such table."""
     with run.stores.hot.transaction("count", table, read_only=True) as connection:
-        where = tables.within(unit, run.dataset) if unit else None
+        where = partitions.within(unit, run.dataset) if unit else None
         if run.dataset.parent and table == run.dataset.table:
             return count_child_rows(connection, run.dataset, where)
-        return ledger.count_rows(connection, table, where) if tables.exists(connection, table) else 0
+        return ledger.count_rows(connection, table, where) if partitions.exists(connection, table) else 0
 
 
 def _make_late(run: ReconcileRun, begins: set[datetime]) -> None:
     """Turn the hot partitions of these units into late rows, which take precedence over the units' other copies."""
     name = run.dataset.name
     with run.stores.hot.transaction("survey", name, read_only=True) as connection:
-        parts = [part for part in tables.hot_and_sealed(connection, run.dataset) if part.begin in begins]
+        parts = [part for part in partitions.hot_and_sealed(connection, run.dataset) if part.begin in begins]
     for part in parts:
         unit = Unit(name, part.begin or EARLIEST, part.end or LATEST)
         if not run.does(unit, f"the rows of {part.name} became late rows"):
@@ -158,13 +158,17 @@ def _make_late(run: ReconcileRun, begins: set[datetime]) -> None:
             run.set_aside(connection, unit, "hot", trash)
         columns = read_layout(run.stores, run.dataset).live
         with run.stores.hot.transaction("reconcile", unit.name, lock_timeout_ms=LOCK_WAIT_MS) as hot:
-            parent = tables.parent_of(hot, part.name) or ""
-            locked = tables.hot_parent(run.dataset), tables.sealed_parent(name), tables.late_partition(hot, run.dataset)
+            parent = partitions.parent_of(hot, part.name) or ""
+            locked = (
+                partitions.hot_parent(run.dataset),
+                partitions.sealed_parent(name),
+                partitions.late_partition(hot, run.dataset),
+            )
             lock_exclusively(hot, *([parent] if moves_by_rows(hot, run.dataset) else locked))
-            tables.detach(hot, parent, part.name)
-            tables.drop_foreign_keys(hot, part.name)
+            partitions.detach(hot, parent, part.name)
+            partitions.drop_foreign_keys(hot, part.name)
             _return_rows(run, hot, part.name, columns)
-            tables.rename(hot, part.name, trash)
+            partitions.rename(hot, part.name, trash)
 
 
 def _retired_tables(run: ReconcileRun) -> list[tuple[int, Unit, str]]:
@@ -207,6 +211,6 @@ def _give_back(run: ReconcileRun, unit: Unit, table: str, *, is_needed: bool) ->
 
 
 def _return_rows(run: ReconcileRun, hot: Connection, table: str, columns: Sequence[Column]) -> None:
-    present = {name for name, _, _ in tables.described_columns(hot, table)}
+    present = {name for name, _, _ in partitions.described_columns(hot, table)}
     sources = {column.name: column.name for column in columns if column.name in present}
     return_rows(hot, table, run.dataset, sources, initial_defaults(columns))

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from tiering.lifecycle import marks
-from tiering.lifecycle.documents import places
+from tiering.lifecycle.documents import locations
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES
 from tiering.lifecycle.plan.undo import UndoPlan
 from tiering.lifecycle.tables.undo import reinstate
-from tiering.lifecycle.work import MoveContext
 from tiering.model import Form, Tier
 from tiering.onboarding.stores.journal import forget_journal
 from tiering.recovery.reconcile import documents
@@ -55,7 +55,7 @@ def _take_back(run: ReconcileRun, objects: DatasetObjects, move: MoveRecord) -> 
     if _superseded_by(move).tier is Tier.COLD:
         return any(objects.take(one) for one in objects.of(unit.begin) if one.location == move.source)
     if run.dataset.form is Form.DOCUMENTS:  # they are still in the warm collection, where documents.py finds them
-        return places.warm(stores, run.dataset).count(unit) > 0
+        return locations.warm(stores, run.dataset).count(unit) > 0
     table = next((item for item in stores.ledger.trash(unit.dataset) if item.move_id == move.move_id), None)
     if table and run.does(unit, "is warm again, as it was before it was untiered"):
         with run.transaction() as connection:

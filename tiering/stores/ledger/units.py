@@ -18,7 +18,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Move, Plan, State, StorageClass, Tier, Transition, Unit
-from tiering.stores.ledger.kept import require_not_kept
+from tiering.stores.ledger.kept_ranges import require_not_kept
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import (
     OPEN_STATES,

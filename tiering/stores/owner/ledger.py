@@ -14,7 +14,7 @@ from psycopg2.extensions import parse_dsn
 
 from tiering.stores.owner.plan import DatabaseIdentity, LedgerFacts, OwnerClaim
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_value
-from tiering.stores.postgres.restored import RECOVERY_ID, SIDE_COPY, STACK_FOLDER
+from tiering.stores.postgres.restore_settings import RECOVERY_ID, SIDE_COPY, STACK_FOLDER
 
 _LOOPBACK = ("", "localhost", "127.0.0.1", "::1")
 _PROBE_SECONDS = 2

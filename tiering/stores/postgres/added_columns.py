@@ -14,7 +14,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch, fetch_value
 
 # File numbers and OIDs come from one counter, so a partition whose file is older than the column's default has not been
@@ -46,8 +46,8 @@ def initial_values(connection: Connection, dataset: Dataset, numbers: Collection
     a rewrite has removed the evidence.
     """
     parent, late = (
-        tables.regclass(tables.hot_parent(dataset)),
-        tables.regclass(dataset.table if dataset.parent else tables.late_partition(connection, dataset)),
+        partitions.regclass(partitions.hot_parent(dataset)),
+        partitions.regclass(dataset.table if dataset.parent else partitions.late_partition(connection, dataset)),
     )
     rows = fetch(connection, _EVIDENCE, {"parent": parent, "late": late, "numbers": list(numbers)})
     values: dict[int, str | None] = {}

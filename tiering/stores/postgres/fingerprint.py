@@ -24,7 +24,7 @@ from tiering.errors import SchemaMismatch
 from tiering.model import FINGERPRINT_VERSION, Column, ColumnPrint, Fingerprint, Kind
 from tiering.stores.pipe import map_behind
 from tiering.stores.postgres.connection import fetch_one, names
-from tiering.stores.postgres.copy import hash_kernels as kernel
+from tiering.stores.postgres.copy import hash_kernels
 from tiering.stores.postgres.copy.matrix import ColumnMatrix
 from tiering.stores.postgres.copy.read import Relation, as_text, identify
 
@@ -70,12 +70,16 @@ _UNSIGNED = "hashint4extended(0, hash_numeric_extended(numeric_larger({c}, -1e-4
 """The hash of a non-negative decimal. A negative one hashes as a number that no column of a copy can hold."""
 
 _KERNEL: dict[Kind, int] = {
-    **dict.fromkeys((Kind.BOOL, Kind.INT2, Kind.INT4, Kind.DATE), kernel.HASH_INT4),
-    **dict.fromkeys((Kind.FLOAT8, Kind.TIMESTAMP, Kind.TIMESTAMPTZ), kernel.HASH_BITS8),
-    **dict.fromkeys((Kind.TEXT, Kind.EXACT_TEXT, Kind.BYTES, Kind.UUID), kernel.HASH_BYTES),
-    **{Kind.INT8: kernel.HASH_INT8, Kind.FLOAT4: kernel.HASH_BITS4, Kind.DECIMAL: kernel.HASH_NUMERIC},
+    **dict.fromkeys((Kind.BOOL, Kind.INT2, Kind.INT4, Kind.DATE), hash_kernels.HASH_INT4),
+    **dict.fromkeys((Kind.FLOAT8, Kind.TIMESTAMP, Kind.TIMESTAMPTZ), hash_kernels.HASH_BITS8),
+    **dict.fromkeys((Kind.TEXT, Kind.EXACT_TEXT, Kind.BYTES, Kind.UUID), hash_kernels.HASH_BYTES),
+    **{
+        Kind.INT8: hash_kernels.HASH_INT8,
+        Kind.FLOAT4: hash_kernels.HASH_BITS4,
+        Kind.DECIMAL: hash_kernels.HASH_NUMERIC,
+    },
 }
-_KERNEL_1 = _KERNEL | dict.fromkeys((Kind.TIMESTAMP, Kind.TIMESTAMPTZ), kernel.HASH_INT8)
+_KERNEL_1 = _KERNEL | dict.fromkeys((Kind.TIMESTAMP, Kind.TIMESTAMPTZ), hash_kernels.HASH_INT8)
 
 
 def fingerprint_query(
@@ -209,7 +213,7 @@ def fingerprint_batches(
             np.zeros(len(columns), np.int64),
             np.zeros(len(columns), np.uint64),
         )
-        kernel.hash_rows(version, kinds, scales, keys, is_key, part.values, part.extra, part.state, counts, sums)
+        hash_kernels.hash_rows(version, kinds, scales, keys, is_key, part.values, part.extra, part.state, counts, sums)
         return part.row_count, counts, sums
 
     row_count, counts, sums = 0, np.zeros(len(columns), np.int64), np.zeros(len(columns), np.uint64)

@@ -18,7 +18,7 @@ import tiering.sql
 from tiering.model import Column, Dataset, Kind, Unit
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
     execute,
     execute_format,
@@ -49,11 +49,11 @@ def pass_guard(connection: Connection) -> None:
 def install(connection: Connection, dataset: Dataset, columns: Sequence[Column], *, has_warm: bool) -> None:
     """Create or update the functions, the dataset's rule and its triggers. Locks no table if they are current."""
     script = tiering.sql.read("statements") + tiering.sql.read("late_writes")
-    if tables.comment_of(connection, "tiering.late_rule") != (version := _digest(script)):
+    if partitions.comment_of(connection, "tiering.late_rule") != (version := _digest(script)):
         execute(connection, script)
         execute_format(connection, "COMMENT ON TABLE {} IS {}", "tiering.late_rule", sql.Literal(version))
-    parent = tables.hot_parent(dataset)
-    numbered = {number: name for number, name, _, _ in tables.numbered_columns(connection, parent)}
+    parent = partitions.hot_parent(dataset)
+    numbered = {number: name for number, name, _, _ in partitions.numbered_columns(connection, parent)}
     defaults = {c.name: c.initial_default for c in columns if c.initial_default is not None}
     execute(
         connection,
@@ -91,14 +91,14 @@ def _time(dataset: Dataset, kind: Kind, row: str) -> sql.Composable:
 
 
 def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> None:
-    late, moved = tables.late_partition(connection, dataset), _moved_function(dataset.name)
-    parent = sql.Literal(regclass(tables.hot_parent(dataset)))
+    late, moved = partitions.late_partition(connection, dataset), _moved_function(dataset.name)
+    parent = sql.Literal(regclass(partitions.hot_parent(dataset)))
     writer = sql.SQL(
         "set_config('tiering.late_writer', "
         "(row_security_active({}::regclass)::text || current_schemas(true)::text[])::text, true) <> ''"
     ).format(parent)
     # A trigger's condition cannot read a generated column, and any other column may be among its inputs.
-    stored = [name for name, how in tables.generated_kinds(connection, late).items() if not how]
+    stored = [name for name, how in partitions.generated_kinds(connection, late).items() if not how]
     key = dataset.key if set(dataset.key) <= set(stored) else stored
     is_rekeyed = sql.SQL("ROW({})::text <> ROW({})::text").format(names(key, "old"), names(key, "new"))
     if dataset.table:  # a column in a trigger's condition cannot change its type, so the function compares the keys
@@ -166,9 +166,9 @@ def _change_moved(connection: Connection, dataset: str, operator: str, ranges: C
 
 def add_units(connection: Connection, dataset: Dataset, ranges: Collection[Bounds], source: str = "") -> None:
     """Record units as having left the hot tier, unless they are known. `source` is the partition just sealed."""
-    if not tables.exists(connection, "tiering.late_unit"):  # after an upgrade; the next install records them
+    if not partitions.exists(connection, "tiering.late_unit"):  # after an upgrade; the next install records them
         return
-    parent = tables.hot_parent(dataset)
+    parent = partitions.hot_parent(dataset)
     execute(
         connection,
         """INSERT INTO tiering.late_unit AS old
@@ -193,7 +193,7 @@ def add_units(connection: Connection, dataset: Dataset, ranges: Collection[Bound
 
 def remove_unit(connection: Connection, unit: Unit) -> None:
     """Record that a range has a hot partition (again)."""
-    if tables.exists(connection, "tiering.late_unit") and execute(
+    if partitions.exists(connection, "tiering.late_unit") and execute(
         connection,
         "DELETE FROM tiering.late_unit WHERE dataset = %s AND begin_at >= %s AND end_at <= %s",
         (unit.dataset, unit.begin, unit.end),
@@ -206,7 +206,7 @@ def remove_unit(connection: Connection, unit: Unit) -> None:
 
 def note_unused(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> None:
     """Record the columns that are NULL, or have their initial default, in every row of a unit's sealed partition."""
-    if not tables.exists(connection, "tiering.late_unit"):
+    if not partitions.exists(connection, "tiering.late_unit"):
         return
     columns = fetch(connection, _INITIAL, _late_and_hot(connection, dataset))
     unused = _unused(connection, table, dataset, {str(number): initial for number, _, _, initial in columns})
@@ -220,7 +220,7 @@ def note_unused(connection: Connection, table: str, unit: Unit, dataset: Dataset
 
 def note_late_rows(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> None:
     """Record that a table's rows are being merged into a unit, whose unused columns they may use."""
-    if not tables.exists(connection, "tiering.late_unit"):
+    if not partitions.exists(connection, "tiering.late_unit"):
         return
     _follow_columns(connection, dataset)
     overlapping = "SELECT begin_at, unused FROM tiering.late_unit WHERE dataset = %s AND begin_at < %s AND end_at > %s"
@@ -236,11 +236,11 @@ def forget_unused(connection: Connection, dataset: Dataset) -> None:
     """Assume that all columns are in use, because the units may have rows that this database has never seen."""
     statement = """UPDATE tiering.late_unit SET unused = '{}', source = NULL,
                        last_attnum = (SELECT relnatts FROM pg_class WHERE oid = %s::regclass) WHERE dataset = %s"""
-    execute(connection, statement, (regclass(tables.hot_parent(dataset)), dataset.name))
+    execute(connection, statement, (regclass(partitions.hot_parent(dataset)), dataset.name))
 
 
 def _late_and_hot(connection: Connection, dataset: Dataset) -> tuple[str, str]:
-    return regclass(tables.late_partition(connection, dataset)), regclass(tables.hot_parent(dataset))
+    return regclass(partitions.late_partition(connection, dataset)), regclass(partitions.hot_parent(dataset))
 
 
 def _follow_columns(connection: Connection, dataset: Dataset) -> None:
@@ -263,7 +263,7 @@ def _unused(
     connection: Connection, table: str, dataset: Dataset, values: Mapping[str, str | None]
 ) -> dict[str, str | None]:
     """Keep the attnums whose column has the given value in every row. The scan ends as soon as none is left."""
-    present = {name for _, name, _, _ in tables.numbered_columns(connection, table)}
+    present = {name for _, name, _, _ in partitions.numbered_columns(connection, table)}
     differs = {}
     for number, name, pg_type, _ in fetch(connection, _INITIAL, _late_and_hot(connection, dataset)):
         if str(number) in values and name in present:

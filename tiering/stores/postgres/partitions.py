@@ -241,7 +241,7 @@ def fit(connection: Connection, parent: str, table: str) -> None:
     """Match a table's columns to its future parent: add missing ones, drop expressions that the parent lacks."""
     existing = generated_kinds(connection, table)
     computed = generated_kinds(connection, parent)
-    # Only a warm table's defaults are those of older rows (lifecycle/defaults.py).
+    # Only a warm table's defaults are those of older rows (lifecycle/schema/defaults.py).
     defaults = column_defaults(connection, parent) if parent.startswith("warm.") else {}
     for name, pg_type, _ in described_columns(connection, parent):
         column = sql.Identifier(name)

@@ -11,7 +11,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Dataset
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch, fetch_value
 
 
@@ -76,7 +76,7 @@ _DIRECT_READERS = """
 
 def read_row_security(connection: Connection, dataset: Dataset) -> RowSecurity:
     """Read the row-level security of a dataset's hot table."""
-    table = tables.regclass(tables.hot_parent(dataset))
+    table = partitions.regclass(partitions.hot_parent(dataset))
     if not fetch_value(connection, "SELECT relrowsecurity FROM pg_class WHERE oid = to_regclass(%s)", (table,)):
         return RowSecurity()
     # The digest first: if the policies change meanwhile, the view refuses queries instead of applying the old ones.
@@ -96,8 +96,8 @@ def read_row_security(connection: Connection, dataset: Dataset) -> RowSecurity:
 
 def require_every_row(connection: Connection, dataset: Dataset) -> None:
     """Raise AccessDenied if policies apply to the session's role, for a reader that cannot evaluate them."""
-    table = tables.hot_parent(dataset)
-    if fetch_value(connection, "SELECT row_security_active(to_regclass(%s)::oid)", (tables.regclass(table),)):
+    table = partitions.hot_parent(dataset)
+    if fetch_value(connection, "SELECT row_security_active(to_regclass(%s)::oid)", (partitions.regclass(table),)):
         cause = f"row-level security on {table} applies to this role, and cannot be applied to the lake"
         hint = (
             f"Read live.{dataset.name} in PostgreSQL, after `tiering rehydrate` for cold rows; "

@@ -16,7 +16,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Column, Dataset, Unit
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute_format, identifier, names
 from tiering.stores.warm import segments
 
@@ -79,7 +79,7 @@ class NativeWarm:
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
         """Create `warm.x` with the hot table's columns, and `warm.x_packed` with arrays for the non-group columns."""
         create = "CREATE TABLE IF NOT EXISTS {} ({}) PARTITION BY RANGE ({})"
-        plain, compressed = tables.warm_parent(dataset.name), tables.compressed_parent(dataset.name)
+        plain, compressed = partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)
         execute_format(connection, create, plain, definition(dataset, columns), sql.Identifier(dataset.time_column))
         execute_format(connection, create, compressed, _compressed_definition(dataset, columns), sql.SQL("unit_begin"))
 
@@ -97,35 +97,37 @@ class NativeWarm:
 
     def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
         """Return one SELECT over the heap partitions and one over the compressed ones."""
-        compressed = segments.decompressed(tables.compressed_parent(dataset.name), dataset, columns)
+        compressed = segments.decompressed(partitions.compressed_parent(dataset.name), dataset, columns)
         if within:
             compressed += sql.SQL(" WHERE p.unit_begin >= $1 AND p.unit_begin < $2")
-        return [select_all(tables.warm_parent(dataset.name), columns), compressed]
+        return [select_all(partitions.warm_parent(dataset.name), columns), compressed]
 
     def put(self, connection: Connection, dataset: Dataset, unit: Unit, table: str) -> str:
         """Rename the table into the warm schema, block writes to it and attach it."""
-        location = tables.warm_partition(unit)
-        tables.rename(connection, table, location)
-        tables.fence(connection, location)
-        tables.attach(connection, tables.warm_parent(dataset.name), location, unit, dataset)
+        location = partitions.warm_partition(unit)
+        partitions.rename(connection, table, location)
+        partitions.fence(connection, location)
+        partitions.attach(connection, partitions.warm_parent(dataset.name), location, unit, dataset)
         return location
 
     def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str:
         """Detach the unit's partition and rename it into the trash schema."""
-        parent = tables.compressed_parent(dataset.name) if record.is_compressed else tables.warm_parent(dataset.name)
-        tables.detach(connection, parent, record.location)
-        tables.rename(connection, record.location, trash)
+        parent = (
+            partitions.compressed_parent(dataset.name) if record.is_compressed else partitions.warm_parent(dataset.name)
+        )
+        partitions.detach(connection, parent, record.location)
+        partitions.rename(connection, record.location, trash)
         return trash
 
     def compress(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, unit: Unit, columns: Sequence[Column]
     ) -> str:
         """Write the unit's segments to a table in the staging schema."""
-        stage = tables.stage_table(unit, "packed")
-        tables.drop(connection, stage)
+        stage = partitions.stage_table(unit, "packed")
+        partitions.drop(connection, stage)
         create = "CREATE TABLE {} (LIKE {} INCLUDING ALL, CHECK ({}))"
-        bounds = tables.within(unit, "unit_begin")
-        execute_format(connection, create, stage, tables.compressed_parent(dataset.name), bounds)
+        bounds = partitions.within(unit, "unit_begin")
+        execute_format(connection, create, stage, partitions.compressed_parent(dataset.name), bounds)
         segments.write(connection, dataset, unit, record.location, stage, columns)
         return stage
 
@@ -133,12 +135,12 @@ class NativeWarm:
         self, connection: Connection, dataset: Dataset, record: UnitRecord, compressed: str, trash: str
     ) -> tuple[str, str | None]:
         """Detach the heap partition into the trash schema and attach the compressed one."""
-        location = f"{tables.warm_partition(record.unit)}_packed"
-        tables.detach(connection, tables.warm_parent(dataset.name), record.location)
-        tables.rename(connection, record.location, trash)
-        tables.rename(connection, compressed, location)
-        tables.fence(connection, location)
-        tables.attach(connection, tables.compressed_parent(dataset.name), location, record.unit, "unit_begin")
+        location = f"{partitions.warm_partition(record.unit)}_packed"
+        partitions.detach(connection, partitions.warm_parent(dataset.name), record.location)
+        partitions.rename(connection, record.location, trash)
+        partitions.rename(connection, compressed, location)
+        partitions.fence(connection, location)
+        partitions.attach(connection, partitions.compressed_parent(dataset.name), location, record.unit, "unit_begin")
         return location, trash
 
     def compressed_relation(
@@ -149,7 +151,7 @@ class NativeWarm:
 
     def size_bytes(self, connection: Connection, dataset: Dataset, location: str) -> int:
         """Return the table's size including indexes and TOAST."""
-        return tables.size_bytes(connection, location)
+        return partitions.size_bytes(connection, location)
 
 
 def definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:

@@ -1,7 +1,7 @@
 """Read copies of cold units: partitions of the warm table that are recorded in tiering.rehydrated.
 
 A read copy is never authoritative. The ledger still lists the unit as cold, and any change to the unit drops its copy
-in the same transaction. `lifecycle/rehydrate.py` creates the copies. Functions join the caller's transaction.
+in the same transaction. `lifecycle/maintenance/rehydrate.py` creates the copies. Functions join the caller's transaction.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset, Tier, Unit
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch, lock_name
 from tiering.stores.warm.native import WarmTables
 
@@ -92,6 +92,6 @@ def forget_copy(connection: Connection, warm: WarmTables, dataset: Dataset, begi
     """
     lock_copy(connection, dataset.name, begin)
     for copy in take_record(connection, dataset.name, begin):
-        if tables.exists(connection, copy.location):
-            trash = tables.trash_table(copy.unit, 0, "copy")
-            tables.drop(connection, warm.take(connection, dataset, copy.as_warm, trash))
+        if partitions.exists(connection, copy.location):
+            trash = partitions.trash_table(copy.unit, 0, "copy")
+            partitions.drop(connection, warm.take(connection, dataset, copy.as_warm, trash))

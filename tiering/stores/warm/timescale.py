@@ -22,7 +22,7 @@ from tiering.model import Column, Dataset, Unit
 from tiering.model.table_time import is_epoch
 from tiering.policy.spans import EPOCH
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
     Postgres,
     execute,
@@ -40,7 +40,7 @@ class TimescaleWarm:
 
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
         """Create the hypertable with the hot table's columns and key, and configure its columnstore."""
-        parent = tables.warm_parent(dataset.name)
+        parent = partitions.warm_parent(dataset.name)
         execute_format(connection, "CREATE TABLE IF NOT EXISTS {} ({})", parent, definition(dataset, columns))
         if not _is_hypertable(connection, parent):
             _create_hypertable(connection, parent, dataset)
@@ -59,20 +59,20 @@ class TimescaleWarm:
 
     def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
         """Return one SELECT over the hypertable, which prunes chunks by the rows' time."""
-        return [select_all(tables.warm_parent(dataset.name), columns)]
+        return [select_all(partitions.warm_parent(dataset.name), columns)]
 
     def put(self, connection: Connection, dataset: Dataset, unit: Unit, table: str) -> str:
         """Rename the table into the warm schema, attach it as a chunk and freeze it.
 
         This copies nothing, but TimescaleDB scans the table once to validate the chunk's bounds.
         """
-        location = tables.warm_partition(unit)
-        tables.rename(connection, table, location)
-        tables.fence(connection, location)
-        tables.fit(connection, tables.warm_parent(dataset.name), location)
+        location = partitions.warm_partition(unit)
+        partitions.rename(connection, table, location)
+        partitions.fence(connection, location)
+        partitions.fit(connection, partitions.warm_parent(dataset.name), location)
         _attach(connection, dataset, unit, location)
-        if tables.parent_of(connection, location) != tables.warm_parent(dataset.name):
-            cause = f"{tables.warm_parent(dataset.name)} has another chunk in its place"
+        if partitions.parent_of(connection, location) != partitions.warm_parent(dataset.name):
+            cause = f"{partitions.warm_parent(dataset.name)} has another chunk in its place"
             hint = "Rows were written directly to the warm table. Move them to the hot table and drop the chunk."
             raise errors.PermanentError("attach", str(unit), cause, hint)
         _freeze(connection, location)
@@ -88,10 +88,10 @@ class TimescaleWarm:
         _unfreeze(connection, location)
         if _is_columnstore(connection, location):
             execute_format(connection, "CREATE TABLE {} AS TABLE {}", trash, location)
-            tables.drop(connection, location)
+            partitions.drop(connection, location)
         else:
             execute(connection, "CALL detach_chunk(%s::regclass)", (regclass(location),))
-            tables.rename(connection, location, trash)
+            partitions.rename(connection, location, trash)
         return trash
 
     def compress(
@@ -125,14 +125,14 @@ class TimescaleWarm:
         """Return the size of a chunk (heap and columnstore) or of a plain table, including indexes and TOAST."""
         schema, name = location.split(".", 1)
         row = None
-        if tables.parent_of(connection, location) == tables.warm_parent(dataset.name):
+        if partitions.parent_of(connection, location) == partitions.warm_parent(dataset.name):
             row = fetch_one(
                 connection,
                 """SELECT total_bytes FROM chunks_detailed_size(%s::regclass)
                    WHERE chunk_schema = %s AND chunk_name = %s""",
-                (regclass(tables.warm_parent(dataset.name)), schema, name),
+                (regclass(partitions.warm_parent(dataset.name)), schema, name),
             )
-        return int(row[0]) if row else tables.size_bytes(connection, location)
+        return int(row[0]) if row else partitions.size_bytes(connection, location)
 
 
 def _delegated(name: str) -> Any:
@@ -179,8 +179,8 @@ def choose_for(connection: Connection, dataset: Dataset) -> WarmTables:
     The extension being installed is not enough. A dataset that started on native partitions stays on them; without the
     Timescale licence there is no columnstore; and versions before 2.23 cannot attach a table.
     """
-    parent = tables.warm_parent(dataset.name)
-    if tables.partition_column(connection, parent) is not None or is_epoch(dataset):
+    parent = partitions.warm_parent(dataset.name)
+    if partitions.partition_column(connection, parent) is not None or is_epoch(dataset):
         return NativeWarm()
     is_usable = fetch_value(
         connection,
@@ -226,7 +226,7 @@ def _attach(connection: Connection, dataset: Dataset, unit: Unit, location: str)
     execute(
         connection,
         "CALL attach_chunk(%s::regclass, %s::regclass, %s::jsonb)",
-        (regclass(tables.warm_parent(dataset.name)), regclass(location), json.dumps({dataset.time_column: bounds})),
+        (regclass(partitions.warm_parent(dataset.name)), regclass(location), json.dumps({dataset.time_column: bounds})),
     )
 
 

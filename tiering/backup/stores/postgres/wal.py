@@ -25,7 +25,7 @@ from pydantic import SecretStr
 from tiering.errors import AccessDenied, CorruptCopy, NotFound, PermanentError, TieringError
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.stores.postgres.connection import KEEPALIVES, execute, fetch, fetch_one, mapped, translate
-from tiering.stores.postgres.restored import SIDE_COPY, SIDE_COPY_SETTINGS
+from tiering.stores.postgres.restore_settings import SIDE_COPY, SIDE_COPY_SETTINGS
 from tiering.stores.postgres.sessions import track
 
 SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")

@@ -19,7 +19,7 @@ from tiering.model import Column, Kind
 from tiering.stores.arrow.buffers import bitmap
 from tiering.stores.arrow.exact import exact_array, exact_text
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX, batch_schema, batch_type
-from tiering.stores.postgres.copy import decode as kernel
+from tiering.stores.postgres.copy import decode
 from tiering.stores.postgres.copy.libpq import CopyStream, copying
 from tiering.stores.postgres.copy.receive import release
 
@@ -110,7 +110,7 @@ class _Dictionary:
 
     def encode(self, heap: Any, starts: Any, lengths: Any, valid: Any, count: int) -> pa.Array | None:
         codes = np.empty(count, np.int32)
-        if not kernel.encode_words(
+        if not decode.encode_words(
             heap, starts, lengths, valid, count, codes, self.table, self.words, self.word_ends, self.used
         ):
             return None
@@ -139,7 +139,7 @@ class _Decoder:
         self.wire = np.array([_wire(c) for c in columns], np.int64)
         self.is_array = np.array([] if arrays is None else [c.name in arrays for c in columns], np.bool_)
         self.scale = np.array([c.scale for c in columns], np.int64)
-        needs_extra = (self.wire == kernel.WIRE_BYTES) | (self.wire == kernel.WIRE_WIDE)
+        needs_extra = (self.wire == decode.WIRE_BYTES) | (self.wire == decode.WIRE_WIDE)
         self.slot = np.where(needs_extra, np.cumsum(needs_extra) - 1, -1).astype(np.int64)
         count = len(self.columns)
         self.values = np.empty((count, rows_per_batch), np.int64)
@@ -147,7 +147,7 @@ class _Decoder:
         self.valid = np.empty((count, rows_per_batch), np.uint8)
         self.heap = np.empty(_HEAP_BYTES, np.uint8)
         self.special = np.empty((_SPECIALS_MAX + count * (1 if arrays is None else _SEGMENT_ROWS_MAX), 3), np.int64)
-        self.state = np.zeros(kernel.STATE_SIZE, np.int64)
+        self.state = np.zeros(decode.STATE_SIZE, np.int64)
         self.dictionaries = {i: _Dictionary() for i, c in enumerate(self.columns) if c.kind is Kind.TEXT}
         self.row_count = 0
 
@@ -156,47 +156,47 @@ class _Decoder:
         source, limbs = self.stream.source(), np.zeros(4, np.uint64)
         try:
             while True:
-                reason = kernel.decode_rows(
+                reason = decode.decode_rows(
                     source, self.state, self.is_array, self.wire, self.scale, self.slot,
                     self.values, self.extra, self.valid, self.heap, self.special, limbs,
                 )  # fmt: skip
-                if reason in (kernel.FAILED, kernel.MALFORMED, kernel.INEXACT):
+                if reason in (decode.FAILED, decode.MALFORMED, decode.INEXACT):
                     raise self._failure(reason)
-                if self.state[kernel.ROWS]:
+                if self.state[decode.ROWS]:
                     yield self._take_batch()
-                elif reason == kernel.FULL:
+                elif reason == decode.FULL:
                     # A single row is larger than the heap (PostgreSQL allows up to 1 GB).
-                    self.heap = np.empty(int(self.state[kernel.LENGTH]) + _HEAP_BYTES, np.uint8)
-                if reason == kernel.ENDED:
+                    self.heap = np.empty(int(self.state[decode.LENGTH]) + _HEAP_BYTES, np.uint8)
+                if reason == decode.ENDED:
                     break
         finally:
-            if self.state[kernel.BUFFER]:
-                release(source, int(self.state[kernel.BUFFER]))
-                self.state[kernel.BUFFER] = 0
+            if self.state[decode.BUFFER]:
+                release(source, int(self.state[decode.BUFFER]))
+                self.state[decode.BUFFER] = 0
         self._check_end()
 
     def _failure(self, reason: int) -> TieringError:
-        if reason == kernel.FAILED:
+        if reason == decode.FAILED:
             return self.stream.error(None)
-        subject, where = self.stream.subject, f"row {self.row_count + int(self.state[kernel.ROWS]) + 1}"
-        if reason == kernel.INEXACT:
+        subject, where = self.stream.subject, f"row {self.row_count + int(self.state[decode.ROWS]) + 1}"
+        if reason == decode.INEXACT:
             hint = "Describe the table again: its columns have changed since."
             return SchemaMismatch("read", subject, f"{where}: a numeric does not fit its declared type", hint)
         return CorruptCopy("read", subject, f"{where}: the COPY stream is malformed")
 
     def _check_end(self) -> None:
         counted = self.stream.finish()
-        if not self.state[kernel.TRAILER]:
+        if not self.state[decode.TRAILER]:
             raise CorruptCopy("read", self.stream.subject, "the COPY stream has no trailer")
-        if counted != (received := int(self.state[kernel.RECEIVED])):
+        if counted != (received := int(self.state[decode.RECEIVED])):
             raise CorruptCopy("read", self.stream.subject, f"received {received} of {counted} rows")
 
     def _take_batch(self) -> pa.RecordBatch:
-        count = int(self.state[kernel.ROWS])
+        count = int(self.state[decode.ROWS])
         arrays = [self._array(i, column, count) for i, column in enumerate(self.columns)]
         arrays.append(self._exact_array(count))
         self.row_count += count
-        self.state[kernel.ROWS] = self.state[kernel.HEAP_USED] = self.state[kernel.SPECIALS] = 0
+        self.state[decode.ROWS] = self.state[decode.HEAP_USED] = self.state[decode.SPECIALS] = 0
         fields = [f if f.type == a.type else f.with_type(a.type) for f, a in zip(self.schema, arrays, strict=True)]
         return pa.RecordBatch.from_arrays(arrays, schema=pa.schema(fields))
 
@@ -225,7 +225,7 @@ class _Decoder:
         size = int(lengths.sum())
         offsets, data = np.empty(count + 1, np.int32), np.empty(size, np.uint8)
         present = np.ones(count, np.uint8) if column.kind is Kind.UUID else valid
-        kernel.gather_bytes(self.heap, starts, lengths, present, count, offsets, data)
+        decode.gather_bytes(self.heap, starts, lengths, present, count, offsets, data)
         if column.kind is Kind.UUID:
             stored = pa.Array.from_buffers(pa.binary(16), count, [bitmap(valid), pa.py_buffer(data)])
             return pa.ExtensionArray.from_storage(pa.uuid(), stored)
@@ -235,16 +235,16 @@ class _Decoder:
 
     def _exact_array(self, count: int) -> pa.Array:
         rows: dict[int, dict[str, str]] = {}
-        for row, at, raw in self.special[: int(self.state[kernel.SPECIALS])].tolist():
+        for row, at, raw in self.special[: int(self.state[decode.SPECIALS])].tolist():
             rows.setdefault(row, {})[self.columns[at].name] = exact_text(self.columns[at].kind, raw)
         return exact_array(rows, count)
 
 
 def _wire(column: Column) -> int:
     if column.kind in _VARIABLE:
-        return kernel.WIRE_BYTES
+        return decode.WIRE_BYTES
     if column.kind is Kind.DECIMAL:
-        return kernel.WIRE_DECIMAL if column.precision <= DECIMAL64_DIGITS_MAX else kernel.WIRE_WIDE
+        return decode.WIRE_DECIMAL if column.precision <= DECIMAL64_DIGITS_MAX else decode.WIRE_WIDE
     if column.kind in (Kind.TIMESTAMP, Kind.TIMESTAMPTZ):
-        return kernel.WIRE_TIMESTAMP
-    return kernel.WIRE_DATE if column.kind is Kind.DATE else kernel.WIRE_INT
+        return decode.WIRE_TIMESTAMP
+    return decode.WIRE_DATE if column.kind is Kind.DATE else decode.WIRE_INT

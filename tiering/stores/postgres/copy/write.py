@@ -17,7 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.errors import CorruptCopy
 from tiering.model import Column, Kind
 from tiering.stores.postgres.connection import mapped, names
-from tiering.stores.postgres.copy import encode as kernel
+from tiering.stores.postgres.copy import encode
 from tiering.stores.postgres.copy.libpq import CopyStream, copying
 from tiering.stores.postgres.copy.matrix import ColumnMatrix
 from tiering.stores.postgres.copy.read import Relation, identify
@@ -30,16 +30,16 @@ _CHUNK_BYTES = 1 << 20
 _CHUNKS = 4
 
 _PUT: dict[Kind, int] = {
-    Kind.BOOL: kernel.PUT_1,
-    Kind.INT2: kernel.PUT_2,
-    Kind.INT4: kernel.PUT_4,
-    Kind.FLOAT4: kernel.PUT_4,
-    Kind.DATE: kernel.PUT_4,
-    Kind.INT8: kernel.PUT_8,
-    Kind.FLOAT8: kernel.PUT_8,
-    Kind.TIMESTAMP: kernel.PUT_8,
-    Kind.TIMESTAMPTZ: kernel.PUT_8,
-    Kind.DECIMAL: kernel.PUT_NUMERIC,
+    Kind.BOOL: encode.PUT_1,
+    Kind.INT2: encode.PUT_2,
+    Kind.INT4: encode.PUT_4,
+    Kind.FLOAT4: encode.PUT_4,
+    Kind.DATE: encode.PUT_4,
+    Kind.INT8: encode.PUT_8,
+    Kind.FLOAT8: encode.PUT_8,
+    Kind.TIMESTAMP: encode.PUT_8,
+    Kind.TIMESTAMPTZ: encode.PUT_8,
+    Kind.DECIMAL: encode.PUT_NUMERIC,
 }
 # Types whose binary form is their text. PostgreSQL casts every other EXACT_TEXT type from a staging table.
 _TEXT_ON_WIRE = re.compile(r"json|xml|character(\(\d+\))?")
@@ -163,17 +163,17 @@ class _Encoder:
 
     def encode(self, batch: pa.RecordBatch) -> int:
         matrix = ColumnMatrix(batch, self.columns)
-        is_bytes = self.put >= kernel.PUT_BYTES
-        size_max = batch.num_rows * (2 + len(self.columns) * (5 + kernel.NUMERIC_BYTES_MAX))
+        is_bytes = self.put >= encode.PUT_BYTES
+        size_max = batch.num_rows * (2 + len(self.columns) * (5 + encode.NUMERIC_BYTES_MAX))
         size_max += int(matrix.extra[is_bytes].sum())
         if size_max > self.out.size:
             self.out = np.empty(size_max, np.uint8)
-        size: int = kernel.encode_rows(self.put, self.scale, matrix.values, matrix.extra, matrix.state, self.out)
+        size: int = encode.encode_rows(self.put, self.scale, matrix.values, matrix.extra, matrix.state, self.out)
         return size
 
 
 def _put_of(column: Column) -> int:
-    return kernel.PUT_JSONB if column.pg_type == "jsonb" else _PUT.get(column.kind, kernel.PUT_BYTES)
+    return encode.PUT_JSONB if column.pg_type == "jsonb" else _PUT.get(column.kind, encode.PUT_BYTES)
 
 
 def stream_table(
@@ -251,13 +251,13 @@ class _Chunks:
         state, source = np.zeros(3, np.int64), self._tap.source()
         try:
             while (chunk := self._free.get()) is not None:
-                if state[kernel.LENGTH] > chunk.size:
-                    chunk = np.empty(int(state[kernel.LENGTH]), np.uint8)
-                outcome = kernel.fill_chunk(source, state, chunk)
+                if state[encode.LENGTH] > chunk.size:
+                    chunk = np.empty(int(state[encode.LENGTH]), np.uint8)
+                outcome = encode.fill_chunk(source, state, chunk)
                 if outcome < 0:
                     raise self._tap.error(None)
-                if state[kernel.BYTES]:
-                    self._full.put((chunk, int(state[kernel.BYTES])))
+                if state[encode.BYTES]:
+                    self._full.put((chunk, int(state[encode.BYTES])))
                 else:
                     self._free.put(chunk)
                 if outcome == 0:
@@ -266,5 +266,5 @@ class _Chunks:
         except BaseException as exc:
             self._full.put(exc)
         finally:
-            if state[kernel.BUFFER]:
-                release(source, int(state[kernel.BUFFER]))
+            if state[encode.BUFFER]:
+                release(source, int(state[encode.BUFFER]))

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.postgres.partitions import regclass
 
@@ -32,7 +32,7 @@ class ForeignKey:
 
 def moves_by_rows(connection: Connection, dataset: Dataset) -> bool:
     """Return whether a dataset's units leave its table by rows, because they are not its partitions."""
-    return bool(dataset.table) and tables.partition_column(connection, dataset.table) != dataset.time_column
+    return bool(dataset.table) and partitions.partition_column(connection, dataset.table) != dataset.time_column
 
 
 def references(connection: Connection, table: str) -> list[ForeignKey]:

@@ -13,7 +13,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Dataset
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch_value, identifier
 from tiering.stores.postgres.rows.catalog import ForeignKey, references
 
@@ -53,10 +53,10 @@ def with_ancestors(connection: Connection, dataset: Dataset, join: str = "JOIN")
 
 def hot_columns(connection: Connection, dataset: Dataset) -> list[tuple[int, str, str, bool]]:
     """Like `numbered_columns` of any dataset's hot table, followed by the columns that a child inherits."""
-    own = tables.numbered_columns(connection, dataset.hot_table)
+    own = partitions.numbered_columns(connection, dataset.hot_table)
     if not own or not dataset.parent:
         return own
-    types = {name: pg_type for name, pg_type, _ in tables.described_columns(connection, dataset.root.table)}
+    types = {name: pg_type for name, pg_type, _ in partitions.described_columns(connection, dataset.root.table)}
     for number, (name, source) in enumerate(dataset.inherited.items(), _INHERITED_ATTNUM):
         if source not in types:
             cause = f"the policy names a column that {dataset.root.table} lacks: {source}"
@@ -82,7 +82,7 @@ def hot_relation(connection: Connection, dataset: Dataset) -> sql.Composable:
 
 def count_child_rows(connection: Connection, child: Dataset, where: sql.Composable | None) -> int:
     """Count the matching rows of a child's table and of its late table."""
-    late = map(identifier, tables.existing(connection, [tables.late_partition(connection, child)]))
+    late = map(identifier, partitions.existing(connection, [partitions.late_partition(connection, child)]))
     count, condition = sql.SQL("SELECT count(*) FROM {} WHERE {}"), where or sql.SQL("true")
     return sum(
         fetch_value(connection, count.format(one, condition)) for one in (hot_relation(connection, child), *late)

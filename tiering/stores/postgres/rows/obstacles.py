@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.partitions import regclass
@@ -92,7 +92,7 @@ def _of_definition(connection: Connection, table: str) -> Iterator[TableObstacle
     if wider:
         cause = f"tables that inherit from {table} have columns that it lacks: {', '.join(wider)}"
         yield TableObstacle(cause, "Make each of those tables a dataset instead.")
-    if virtual := tables.virtual_columns(connection, table):
+    if virtual := partitions.virtual_columns(connection, table):
         cause = f"{table} has virtual generated columns, which cannot be copied: {', '.join(virtual)}"
         yield TableObstacle(cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view.")
 
@@ -136,7 +136,7 @@ def _of_indexes(connection: Connection, table: str, time_column: str, key: Seque
     if time_column and not catalog.has_index(connection, table, [time_column]):
         cause = f"no index of {table} begins with {time_column}, so each plan and each unit's move scans the table"
         yield TableObstacle(cause, _create_index(table, [time_column]), False)
-    if not tables.unique_key_covers(connection, table, [*key, time_column]):
+    if not partitions.unique_key_covers(connection, table, [*key, time_column]):
         cause = f"no unique index on NOT NULL columns of {table} guarantees the key ({', '.join(key)})"
         effect = ", so a unit with a duplicate is quarantined" if time_column else ""
         yield TableObstacle(cause + effect, "Name the primary key as `key`, or create such an index.", not time_column)

@@ -9,7 +9,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Column, Dataset, Unit
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch_value, names
 from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.postgres.rows.children import foreign_key
@@ -27,12 +27,12 @@ def create_companions(connection: Connection, dataset: Dataset, columns: Sequenc
         sql.SQL("{} {}" if c.nullable else "{} {} NOT NULL").format(sql.Identifier(c.name), sql.SQL(c.pg_type))
         for c in columns
     )
-    sealed, late = tables.sealed_parent(dataset.name), tables.late_partition(connection, dataset)
-    if not tables.exists(connection, sealed):
+    sealed, late = partitions.sealed_parent(dataset.name), partitions.late_partition(connection, dataset)
+    if not partitions.exists(connection, sealed):
         time = sql.Identifier(dataset.time_column)
         execute_format(connection, "CREATE TABLE {} ({}) PARTITION BY RANGE ({})", sealed, listed, time)
-        tables.copy_collations(connection, sealed, dataset.table)
-    if dataset.parent and not tables.exists(connection, late):
+        partitions.copy_collations(connection, sealed, dataset.table)
+    if dataset.parent and not partitions.exists(connection, late):
         key = names(list(dict.fromkeys((dataset.time_column, *dataset.key))))
         execute_format(connection, "CREATE TABLE {} (LIKE {})", late, sealed)
         execute_format(connection, "CREATE UNIQUE INDEX ON {} ({})", late, key)
@@ -43,9 +43,9 @@ def create_companions(connection: Connection, dataset: Dataset, columns: Sequenc
 
 def create_sealed(connection: Connection, dataset: Dataset, unit: Unit) -> str:
     """Create a unit's sealed table and return its name. It is writable, has no index, and is visible to readers."""
-    table, parent = tables.hot_partition(unit), tables.sealed_parent(dataset.name)
+    table, parent = partitions.hot_partition(unit), partitions.sealed_parent(dataset.name)
     lock_exclusively(connection, parent)
-    tables.create_partition(connection, table, parent, unit, dataset)
+    partitions.create_partition(connection, table, parent, unit, dataset)
     execute_format(connection, _DELETABLE, table)
     return table
 
@@ -58,7 +58,7 @@ def unfence(connection: Connection, table: str) -> None:
 
 def add_key(connection: Connection, table: str, key: Sequence[str]) -> bool:
     """Give a table a primary key, unless it has one. Return False if its rows have a duplicate or NULL key."""
-    if tables.unique_key_covers(connection, table, key):
+    if partitions.unique_key_covers(connection, table, key):
         return True
     index = sql.Identifier(fetch_value(connection, "SELECT 'key_' || replace(gen_random_uuid()::text, '-', '')"))
     execute(connection, "SAVEPOINT add_key")
@@ -74,9 +74,9 @@ def add_key(connection: Connection, table: str, key: Sequence[str]) -> bool:
 
 def drop_if_empty(connection: Connection, dataset: Dataset, table: str) -> bool:
     """Drop a sealed table that has no rows, and return whether it did."""
-    if tables.has_rows(connection, table):
+    if partitions.has_rows(connection, table):
         return False
-    lock_exclusively(connection, tables.sealed_parent(dataset.name), table)
-    if is_empty := not tables.has_rows(connection, table):
-        tables.drop(connection, table)
+    lock_exclusively(connection, partitions.sealed_parent(dataset.name), table)
+    if is_empty := not partitions.has_rows(connection, table):
+        partitions.drop(connection, table)
     return is_empty

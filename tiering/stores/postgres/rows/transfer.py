@@ -15,7 +15,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Dataset
-from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch, fetch_value, identifier, names
 from tiering.stores.postgres.rows.catalog import ForeignKey
 from tiering.stores.postgres.rows.children import equal, foreign_key, hot_columns, with_ancestors
@@ -53,13 +53,13 @@ def read_members(
 ) -> Iterator[TransferTable]:
     """Describe the tables of a dataset's batches. `unknown` has the dataset and name of the columns for `defaults`."""
     for one in travelling(dataset):
-        late, is_first = tables.late_partition(connection, one), one is dataset
+        late, is_first = partitions.late_partition(connection, one), one is dataset
         table = late if is_first else one.table
-        generated = tables.generated_kinds(connection, table)
+        generated = partitions.generated_kinds(connection, table)
         columns = tuple(name for _, name, _, _ in hot_columns(connection, one) if name in generated)
         written = tuple(name for name in columns if not generated[name])
         defaults = {
-            n: text for n, text in tables.column_defaults(connection, table).items() if (one.name, n) in unknown
+            n: text for n, text in partitions.column_defaults(connection, table).items() if (one.name, n) in unknown
         }
         reference = None if is_first else foreign_key(connection, one)
         yield TransferTable(one, table, ours if is_first else late, columns, written, defaults, reference)
@@ -236,4 +236,4 @@ def _insert(member: TransferTable, yields: bool) -> sql.Composed:
 
 def _insert_triggers(connection: Connection, table: str) -> str:
     statement = "SELECT string_agg(tgname, ', ') FROM pg_trigger WHERE tgrelid = %s::regclass AND tgtype & 7 = 7"
-    return str(fetch_value(connection, statement, (tables.regclass(table),)) or "one of a partition")
+    return str(fetch_value(connection, statement, (partitions.regclass(table),)) or "one of a partition")

@@ -1,0 +1,46 @@
+"""The commands that `tiering up` suggests at its end. They follow from the policy file."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from tiering.context import load_policies
+from tiering.errors import NotFound, PolicyError, TieringError
+from tiering.model import Dataset, Form, Tier
+from tiering.policy.classes import deployment_name
+from tiering.schemas import is_shipped_table
+from tiering.settings import configured_policies, load_settings
+
+
+def first_commands() -> tuple[str, str]:
+    """Return the command that creates the tables and fills empty ones, and the one that moves their first rows."""
+    try:
+        datasets = [one for one in load_policies(configured_policies()).datasets if one.state == "moves"]
+    except PolicyError:
+        datasets = []
+    moving = [one for one in datasets if one.form is not Form.FILES and one.policy.hot_age]
+    if not moving:
+        return "tiering policies lint && tiering install", "tiering plan"
+    fill = " && tiering seed" if is_shipped_table(moving[0]) and not _may_have_data(datasets) else ""
+    flow = "warm-to-cold" if moving[0].policy.skips_warm else "hot-to-warm"
+    name = deployment_name(moving[0].policy.name)
+    return f"tiering install{fill}", f"prefect deployment run '{flow}/{name}' --watch"
+
+
+def _may_have_data(datasets: Sequence[Dataset]) -> bool:
+    """Return whether a dataset has rows in any tier, or cannot be read. Test data must not be mixed with real data."""
+    from tiering.lifecycle.planning.survey import survey
+    from tiering.stores.opening import open_stores
+
+    try:
+        settings = load_settings()
+        with open_stores(settings, load_policies(settings.policies), migrates=False) as stores:
+            for dataset in datasets:
+                with suppress(NotFound):  # not installed yet
+                    units, newest = survey(stores, dataset)
+                    if newest is not None or any(unit.tier is not Tier.HOT for unit in units):
+                        return True
+    except TieringError:
+        return True
+    return False

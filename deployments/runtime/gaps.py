@@ -1,0 +1,51 @@
+"""Check the WAL and oplog archives for gaps and lag. A change starts the flow `log-gaps`, which reports it."""
+
+from __future__ import annotations
+
+import threading
+from datetime import UTC, datetime
+
+from typing_extensions import override
+
+from deployments.runs import start_run
+from deployments.runtime.first_backups import FirstBackups
+from flows.backup import LATE
+from tiering.backup import api
+from tiering.errors import TieringError
+from tiering.service import Reporter, Service
+from tiering.settings import load_settings
+
+EVERY_SECONDS = 60.0
+DEPLOYMENT = "log-gaps/all"
+
+
+class GapWatch(Service):
+    """Has the first backups taken and verified, and checks the archives once a minute if the policy file has any."""
+
+    def __init__(self, log: Reporter) -> None:
+        self._log = log
+        self._known: frozenset[tuple[str, str]] = frozenset()
+
+    @override
+    def run(self, stop: threading.Event) -> None:
+        threading.Thread(target=FirstBackups(self._log).run, args=(stop,), name="first backups", daemon=True).start()
+        while not stop.wait(EVERY_SECONDS):
+            try:
+                if not api.strategy_of(load_settings()).archived:
+                    self._known = frozenset()
+                    continue
+                gaps = api.check_archives(*api.opened(), datetime.now(UTC), LATE)
+                found = frozenset((str(gap.store), gap.source) for gap in gaps)
+                if found != self._known:
+                    start_run(DEPLOYMENT)
+                self._known = found
+            except TieringError as exc:
+                self._log(f"the archives could not be checked: {exc}")
+
+    @override
+    def status(self) -> str:
+        return ", ".join(f"{store}/{source}" for store, source in sorted(self._known)) or "no gap"
+
+    @override
+    def result(self) -> dict[str, object]:
+        return {"gaps": sorted(self._known)}

@@ -1,0 +1,126 @@
+"""Rotate the secrets of a running stack: `tiering secrets change`.
+
+A rotation has steps that must not be separated: `.env` and the server get the new password one after the other, and S3
+and Prefect are restarted. A worker process in its own session therefore does the work. If the command is killed, the
+worker completes the current secret and stops; if the worker is killed, the command starts another one. If both die, as
+in a power failure, stack.json holds both passwords, and the next `up` completes the rotation.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import select
+import subprocess
+import sys
+from collections.abc import Collection
+from functools import partial
+from pathlib import Path
+
+from deployments import bringup
+from deployments.external import WorkerTarget
+from deployments.runtime.pause import paused
+from tiering.embedded import SERVICES, Stack, find_given_services
+from tiering.embedded.errors import StackError, read_log_tail
+from tiering.embedded.stack import Report
+from tiering.embedded.state import generate_key
+from tiering.errors import TieringError
+from tiering.launch import command_of
+from tiering.settings import load_recovery_settings
+
+WORKERS_MAX = 3
+CHANGED = "changed"
+
+
+class _Abandoned(Exception):
+    """The command that started this worker has ended."""
+
+
+def change_secrets(names: Collection[str], stack_dir: Path, project: Path, report: Report) -> None:
+    """Rotate some of `bringup.SECRETS`; `project` is the directory with `.env`.
+
+    Raises:
+        StackError: a server did not restart, or the worker exited abnormally.
+    """
+    left, log = list(names), stack_dir / "logs" / "secrets.log"
+    for _ in range(WORKERS_MAX):
+        command = command_of(__name__, str(stack_dir.resolve()), str(project.resolve()), *left)
+        with log.open("ab") as errors:
+            pipes = subprocess.PIPE
+            worker = subprocess.Popen(command, stdin=pipes, stdout=pipes, stderr=errors, start_new_session=True)
+        with worker:  # closes its stdin, which asks it to stop, and waits for it
+            for message in map(json.loads, worker.stdout or ()):
+                if "error" in message:
+                    raise StackError(*message["error"])
+                report(message["name"], message["text"])
+                if message["text"] == CHANGED:
+                    left.remove(message["name"])
+        if worker.returncode == 0:
+            return
+        if worker.returncode > 0:
+            break
+    cause = f"the worker exited with {worker.returncode}. The end of its log:\n{read_log_tail(log)}"
+    raise StackError("change", ", ".join(left), cause, "Run the command again; it continues the change.")
+
+
+def _change(names: Collection[str], stack_dir: Path, project: Path) -> None:
+    given = find_given_services(env_file=project / ".env")
+    target = WorkerTarget.read(stack_dir)
+    stack = Stack(stack_dir, bringup.own_services(given, has_prefect=not target.address))
+    has_prefect = stack.state.process(bringup.SERVER) is not None
+    environment = partial(bringup.client_environment, stack)
+
+    def notify_clients() -> None:
+        stack.write_env(project / ".env", environment() if has_prefect else {}, given)
+
+    with stack.state.locked("secrets.lock"), contextlib.ExitStack() as until_end:
+        stack.up(notify_clients)  # completes an interrupted rotation
+        # Running flows cannot switch to a new Prefect login, so they finish first.
+        if "prefect" in names and has_prefect and not bringup.has_old_login(stack):
+            until_end.enter_context(paused(environment, target.pool, partial(_report, "prefect"), _stop_if_abandoned))
+        for name in names:
+            _stop_if_abandoned()
+            if name in SERVICES:
+                stack.change_secret(name, notify_clients)
+            elif name == "backup":
+                older = load_recovery_settings(project / ".env").backup_key.get_secret_value()
+                stack.state.change_secret(name, f"{generate_key()},{older}")
+                notify_clients()
+                stack.state.forget_former(name)
+            else:
+                for part in bringup.SERVER_SECRETS:
+                    stack.state.change_secret(part)
+                if has_prefect:
+                    bringup.up(stack_dir, project, _report)
+            _report(name, CHANGED)
+
+
+def _stop_if_abandoned() -> None:
+    """The command never writes to our stdin, so it is readable only once the command has closed it or died."""
+    if select.select([sys.stdin], [], [], 0)[0]:
+        raise _Abandoned
+
+
+def _report(name: str, text: str) -> None:
+    _send({"name": name, "text": text})
+
+
+def _send(message: dict[str, object]) -> None:
+    with contextlib.suppress(BrokenPipeError):
+        os.write(sys.stdout.fileno(), json.dumps(message).encode() + b"\n")
+
+
+def main() -> None:
+    """Run as the worker: `STACK_DIR PROJECT NAME…`."""
+    stack_dir, project, *names = sys.argv[1:]
+    try:
+        with contextlib.suppress(_Abandoned):
+            _change(names, Path(stack_dir), Path(project))
+    except TieringError as exc:
+        _send({"error": exc.args[:4]})
+        sys.exit(1)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,355 @@
+"""Commands for the whole platform, Prefect included, such as `up`, `down`, `status`, `deploy` and `secrets`."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import re
+import shutil
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from tiering import errors
+from tiering.cli import output
+from tiering.cli.backup_location import warn_about_location
+from tiering.cli.common import Json
+from tiering.cli.embedded import DEFAULT_DIRECTORY, Directory, describe_servers, show_progress
+from tiering.launch import PROJECT, command_of, prefer_our_packages
+
+if TYPE_CHECKING:
+    from tiering.embedded.stack import Report
+
+secrets_app = typer.Typer()
+
+SPACE_BYTES, FULL_BYTES = 3_000_000_000, 50_000_000
+
+LAST_KERNEL = "backup/vault/__pycache__/*.nbi"
+"""This exists in the package once `tiering.kernels` has run."""
+
+
+def _deployments(name: str) -> Any:
+    """Import a module of `deployments`, even if the working directory has packages with the same names."""
+    prefer_our_packages()
+    return importlib.import_module(f"deployments.{name}")
+
+
+def _start_compiling(log: Path, report: Report) -> Any:
+    """Compile the numba kernels in the background, so that the first flow runs do not each compile them."""
+    from tiering.embedded.processes import ServerCommand, inherited_environment, spawn
+
+    if any(Path(__file__).parents[1].glob(LAST_KERNEL)):
+        return None
+    report("kernels", "compiling functions for this CPU, once per installation")
+    return spawn(ServerCommand("kernels", command_of("tiering.kernels"), log, inherited_environment()))
+
+
+@contextmanager
+def _all_or_nothing(directory: Path, report: Report) -> Iterator[Any]:
+    """Yield the bringup module. If the body fails or is interrupted, stop the processes that it started."""
+    interrupts = _deployments("interrupts")
+    interrupts.install_handlers()
+    bringup = _deployments("bringup")
+    try:
+        yield bringup
+    except BaseException as exc:
+        interrupts.ignore_interrupts()
+        is_full = directory.exists() and shutil.disk_usage(directory).free < FULL_BYTES
+        if directory.exists():
+            with suppress(errors.TieringError, OSError, ValueError):  # e.g. no disk space to record the stop
+                bringup.undo(directory, report)
+        interrupts.stop_children()
+        if is_full and isinstance(exc, Exception):  # whichever server failed first could not log the cause
+            hint = f"Free {SPACE_BYTES / 1e9:.0f} GB, or use another disk."
+            raise errors.StoreFull("start servers in", str(directory.resolve()), "the disk is full", hint) from exc
+        raise
+
+
+def start_platform(directory: Path, report: Report) -> Any:
+    """Start whatever is not running, with the working directory as the project; return the duration of each phase."""
+    with _all_or_nothing(directory, report) as bringup:
+        log = bringup.Stack(directory).directory / "logs" / "kernels.log"
+        compiling = _start_compiling(log, report)
+        timings = bringup.up(directory, Path.cwd(), report)
+        if compiling:
+            bringup.wait_ready("kernels", compiling, log, lambda: not bringup.is_running(compiling))
+    return timings
+
+
+def addresses(directory: Path) -> str:
+    """Return the lines that name a running platform's web pages and their login."""
+    return str(_deployments("runtime.summary").addresses(directory))
+
+
+def up(
+    directory: Directory = DEFAULT_DIRECTORY,
+    foreground: Annotated[
+        bool, typer.Option("--foreground", help="Keep running, and restart every process that dies.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Start the embedded servers, Prefect and a worker.
+
+    Also creates the deployments and writes `.env` in the current directory. Safe to run again at any time. A service
+    whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`. If
+    PREFECT_API_URL names a Prefect server of your own, the flows are deployed there and no other one is started.
+
+    With --foreground, SIGTERM, Ctrl-C and `tiering down` stop everything. `tiering systemd` starts it at boot.
+
+    Examples:
+        tiering up
+        tiering up --foreground
+    """
+    if foreground:
+        _deployments("runtime.supervisor").claim(directory)
+    with show_progress() as report:
+        timings = start_platform(directory, report)
+    bringup = _deployments("bringup")
+    stop = "make down" if Path.cwd() == Path(PROJECT).resolve() else "tiering down"
+    output.note(_deployments("runtime.summary").next_steps(directory, stop))
+    warn_about_location(Path(".env"), directory)
+    if as_json:
+        pages = {"ui": bringup.ui_url(directory), "monitor": bringup.monitor_url(directory)}
+        output.emit({**pages, "directory": directory.resolve(), "seconds": timings}, as_json)
+    if foreground:
+        sys.stdout.flush()
+        _deployments("runtime.supervisor").Supervisor(directory).run()
+
+
+def systemd_unit(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
+    """Print a systemd unit that starts everything at boot.
+
+    The unit runs `tiering up --foreground` in the current directory, as the current user. Save it as
+    /etc/systemd/system/tiering.service. See docs/guides/unattended.md.
+
+    Examples:
+        tiering systemd
+    """
+    import pwd
+
+    from tiering.embedded.processes import inherited_environment
+    from tiering.settings import read_variables
+
+    systemd, (lines, exported) = _deployments("runtime.systemd"), read_variables()
+    names = [name for name in sorted(exported) if name.startswith(("TIERING_", "PREFECT_"))]
+    names = [name for name in names if exported[name] != lines.get(name) and name != "TIERING_STACK_DIR"]
+    user, path = pwd.getpwuid(os.geteuid()).pw_name, inherited_environment().get("PATH", os.defpath)
+    unit = systemd.write_unit(sys.executable, Path.cwd(), directory.resolve(), user, path, needs_variables=bool(names))
+    output.emit_text({"unit": unit, "variables": names}, as_json, unit.rstrip("\n"))
+    if names:
+        output.note(
+            f"Set in this shell, but not in .env: {', '.join(names)}. Write them to {systemd.ENVIRONMENT_FILE}."
+        )
+
+
+def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
+    """Stop everything that `up` started and keep the data.
+
+    Examples:
+        tiering down
+    """
+    with show_progress() as report:
+        _deployments("bringup").down(directory, report)
+    output.emit({"stopped": directory.resolve()}, as_json)
+
+
+def status(
+    directory: Directory = DEFAULT_DIRECTORY,
+    check: Annotated[bool, typer.Option("--check", help="Skip the map, and exit with 1 if a process is down.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Show the processes that `up` started, and the data map.
+
+    The map shows each dataset's tiers along time. Without --check, exits with 0 even if a process is down.
+
+    Examples:
+        tiering status
+        tiering status --check
+    """
+    from tiering.cli.data_map import print_maps, read_maps, to_document
+    from tiering.embedded.expected_processes import open_expected
+
+    document, servers = describe_servers(open_expected(directory), with_prefect=True)
+    down = [row["server"] for row in document["servers"] if not row["up"]]
+    if as_json and not check:
+        maps = read_maps()
+        document |= {"datasets": None if maps is None else [to_document(one) for one in maps]}
+    output.emit(document, as_json, servers)  # before the map, which a store that is down delays
+    if down:
+        regions = " and `tiering stack up --regions 2`" if any("/" in name for name in down) else ""
+        output.note(f"Down: {', '.join(down)}. HINT: Run `tiering up`{regions}.")
+    if check:
+        raise typer.Exit(output.FAILED if down else 0)
+    if not as_json and (maps := read_maps()):
+        print_maps(maps)
+
+
+def deploy(
+    pool: Annotated[
+        str | None,
+        typer.Option(metavar="<name>", help="The work pool. Default: TIERING_PREFECT_POOL, or the last one."),
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
+    take_over: Annotated[
+        bool, typer.Option("--take-over", help="Replace the deployments of an installation that has moved here.")
+    ] = False,
+    reset: Annotated[
+        list[str] | None,
+        typer.Option(metavar="<deployment>", help="Discard its edits in Prefect. A name, or a pattern such as '*'."),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Deploy the flows to your own Prefect server.
+
+    Creates or updates the work pool, deployments and automations on the server of PREFECT_API_URL,
+    and schedules the first backups. Other projects' objects stay as they are, and so do the parameters and
+    schedules that were edited, paused, added or deleted in Prefect. See docs/guides/your-prefect.md.
+
+    Examples:
+        tiering deploy --pool tiering --dry-run
+        tiering deploy --pool tiering
+        tiering deploy --reset expire/news-data
+    """
+    from tiering.monitor.orchestration import check_setup, check_version, check_workers
+    from tiering.settings import require_prefect_server
+
+    if pool is not None and (not pool.strip() or re.search(r"[/%&><]|^prefect", pool, re.IGNORECASE)):
+        hint = "Prefect refuses empty names, the characters / % & > <, and names that start with `prefect`."
+        raise errors.BadArgument("deploy to", f"the work pool {pool!r}", "invalid name", hint)
+    with closing(require_prefect_server()) as server:
+        version = server.check()
+        sys.path.append(os.getcwd())  # prefect.yaml may name flows of the user's
+        with output.progress("deploying"):
+            done = _deployments("apply").deploy(
+                server, pool, dry_run=dry_run, take_over=take_over, forward=True, reset=reset or ()
+            )
+            if not dry_run:
+                _deployments("first_backups").schedule_first_backups(server, done.changes)
+        pools = [one.name for one in done.changes if one.kind == "work pool"]
+        remarks = [*check_version(version), *check_setup(server), *check_workers(server, pools)]
+    notes = [*done.notes, *(f"Note: {one.text}. {one.remedy}" for one in remarks if one.remedy)]
+    heads = ["kind", "name", "action", "detail"]
+    changes = [{key: getattr(one, key) for key in heads} for one in done.changes]
+    rows = [list(one.values()) for one in changes if one["action"] != "unchanged"]
+    document = {"server": server.address, "pool": done.pool, "dry_run": dry_run, "changes": changes, "notes": notes}
+    output.emit(document, as_json, *([output.Table("", heads, rows)] if rows else []))
+    counts = Counter(one["action"] for one in changes)
+    summary = ", ".join(f"{counts[one]} {one}" for one in ("created", "changed", "removed", "left", "unchanged"))
+    summary += f", {counts['conflict']} in conflict" if counts["conflict"] else ""
+    output.note("\n".join([f"{'Would deploy' if dry_run else 'Deployed'} to {server.address}: {summary}.", *notes]))
+
+
+@secrets_app.callback(invoke_without_command=True)
+def list_secrets(context: typer.Context, directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
+    """List or rotate the embedded stack's passwords and keys.
+
+    The list never shows their values.
+
+    Examples:
+        tiering secrets
+    """
+    if context.invoked_subcommand is None:
+        bringup, state = _deployments("bringup"), _running_state(directory)
+        rows = [
+            {"name": name, "variables": variables, "owner": "you" if _is_external(name, directory) else "the stack"}
+            | {"changed_at": state.changed_at(name), "is_unfinished": state.former_secret(name) is not None}
+            for name, variables in bringup.SECRETS.items()
+            if name not in state.unused()
+        ]
+        shown = [(row["name"], ", ".join(row["variables"]), row["owner"], row["changed_at"] or "never") for row in rows]
+        output.emit(
+            {"secrets": rows}, as_json, output.Table("", ["secret", "variables in .env", "set by", "changed"], shown)
+        )
+
+
+@secrets_app.command("change")
+def change_secrets(
+    names: Annotated[list[str] | None, typer.Argument(help="Names from `tiering secrets`.")] = None,
+    every: Annotated[bool, typer.Option("--all", help="Rotate every secret that the stack generated.")] = False,
+    directory: Directory = DEFAULT_DIRECTORY,
+    as_json: Json = False,
+) -> None:
+    """Rotate passwords and keys while the stack is running.
+
+    Writes the new values to `.env`. If the command is interrupted, run it again to complete the rotation.
+
+    Examples:
+        tiering secrets change --all
+        tiering secrets change postgres redis
+    """
+    bringup = _deployments("bringup")
+    if bool(names) == every:
+        raise errors.BadArgument("change", "secrets", "give either names or --all", "`tiering secrets` lists them.")
+    chosen = names or [name for name in bringup.SECRETS if not _is_external(name, directory)]
+    for name in chosen:
+        if name not in bringup.SECRETS:
+            raise errors.BadArgument("change", name, "no such secret", f"Known: {', '.join(bringup.SECRETS)}.")
+        if _is_external(name, directory):
+            hint = "Change it on your own server (docs/concepts/security.md), or unset the variable."
+            raise errors.BadArgument("change", name, "it is set in the environment, not by the stack", hint)
+    unused = _running_state(directory).unused()
+    if lacking := sorted(unused & set(names or ())):
+        raise errors.BadArgument("change", lacking[0], "the stack has no such server", "`tiering secrets` lists them.")
+    chosen = [name for name in chosen if name not in unused]
+    with show_progress() as report:
+        _deployments("rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), report)
+    if "backup" in chosen:
+        output.note("TIERING_BACKUP_KEY in .env now starts with a new key. Update your off-site copy of that line.")
+    output.emit({"changed": chosen}, as_json)
+
+
+def _is_external(name: str, directory: Path) -> bool:
+    """Return whether a secret is the user's, in the environment or a Secret block, rather than the stack's."""
+    from tiering.embedded import find_given_services
+    from tiering.prefect_api import is_reference
+    from tiering.settings import ENV_FILE, read_variables
+
+    if name == "prefect":
+        return _deployments("external").find_external(directory, ENV_FILE) is not None
+    if name == "backup":
+        lines, exported = read_variables()
+        return "TIERING_BACKUP_KEY" in exported or is_reference(lines.get("TIERING_BACKUP_KEY", ""))
+    return name in find_given_services(env_file=ENV_FILE)
+
+
+def _running_state(directory: Path) -> Any:
+    """Open the state of a running stack.
+
+    Raises:
+        NotFound: no stack is running in the directory.
+    """
+    from tiering.embedded.processes import is_running
+    from tiering.embedded.state import StackState
+
+    state = StackState(directory.resolve())
+    if not any(is_running(process) for process in state.processes().values()):
+        raise errors.NotFound("find secrets in", str(directory.resolve()), "no stack is running", "Run `tiering up`.")
+    return state
+
+
+def demo(
+    full: Annotated[
+        bool, typer.Option("--full", help="Add all six data classes, faults, erasure, scaling and failover.")
+    ] = False,
+    keep: Annotated[bool, typer.Option("--keep", help="Leave everything running; print addresses and login.")] = False,
+    stop: Annotated[bool, typer.Option("--stop", help="Only stop what an earlier `--keep` left running.")] = False,
+    at: Annotated[str, typer.Option(metavar="<time>", help="Run as of this future time: 2028-02-29T12:00Z.")] = "",
+) -> None:
+    """Run a demo of tiering, backup and recovery on real data.
+
+    Moves S&P 500 bars through all tiers, queries them, takes a backup, and runs a point-in-time recovery and a drill.
+    It starts its own servers in build/demo and stops them at the end. Requires the `demo` extra.
+
+    Examples:
+        tiering demo
+        tiering demo --full --keep
+    """
+    flags = {"--full": full, "--keep": keep, "--stop": stop}
+    options = [*(flag for flag, is_set in flags.items() if is_set), *(["--at", at] if at else [])]
+    command = command_of("deployments.demo", *options)
+    os.execv(command[0], command)  # the demo handles Ctrl-C itself

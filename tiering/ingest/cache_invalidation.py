@@ -1,0 +1,89 @@
+"""Invalidate what the application clients have cached of rows that were loaded or migrated."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.access.invalidation import affected_keys, row_key
+from tiering.access.stores.cache.client import CacheClient
+from tiering.lifecycle.cache import invalidate_cache
+from tiering.model import Dataset
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import fetch
+
+log = logging.getLogger(__name__)
+
+ROWS_MAX = 20_000
+"""The most rows whose keys are invalidated one by one. A larger change invalidates the whole cache."""
+
+KEYS_AT_ONCE = 2000
+
+
+class ChangedKeys:
+    """The cache keys of the rows that are being written. `keys` is None if the whole cache must be invalidated."""
+
+    def __init__(self, dataset: Dataset, rows_max: int) -> None:
+        self.dataset, self._rows, self.rows_max = dataset, 0, rows_max
+        self.keys: set[str] | None = set()
+
+    def add(self, key: Sequence[str], rows: Iterable[Mapping[str, Any]]) -> None:
+        """Note rows before they are committed. `key` names the columns of the primary key, in its order."""
+        for row in rows:
+            self._rows += 1
+            if self.keys is None or self._rows > self.rows_max:
+                self.add_unknown()
+                return
+            changed = (row_key(self.dataset.name, key, row), *affected_keys(self.dataset, row))
+            self.keys.update(one.text for one in changed)
+
+    def add_unknown(self) -> None:
+        """Note that there are rows whose keys are not listed."""
+        self.keys = None
+
+
+@contextmanager
+def invalidating(stores: Stores, dataset: Dataset) -> Iterator[ChangedKeys]:
+    """Invalidate the rows that the block has noted, also if it fails: its commit may have succeeded."""
+    changed = ChangedKeys(dataset, ROWS_MAX if stores.heat.url else 0)  # applications may have a Redis all the same
+    try:
+        yield changed
+    finally:
+        if changed.keys is None or (changed.keys and not _forget(stores, list(changed.keys))):
+            invalidate_cache(stores)
+
+
+def primary_key(connection: Connection, table: str) -> list[str]:
+    """Return the columns of a hot table's primary key in its own order, which is that of the rows' cache keys."""
+    statement = """SELECT a.attname FROM pg_index i JOIN unnest(i.indkey) WITH ORDINALITY k(attnum, place) ON true
+                   JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum
+                   WHERE i.indrelid = to_regclass(%s) AND i.indisprimary ORDER BY k.place"""
+    return [name for (name,) in fetch(connection, statement, (partitions.regclass(table),))]
+
+
+def _forget(stores: Stores, keys: Sequence[str]) -> bool:
+    """Delete keys from Redis, and return whether that succeeded."""
+
+    async def forget() -> None:
+        cache = CacheClient(stores.heat.url)
+        try:
+            for first in range(0, len(keys), KEYS_AT_ONCE):
+                await cache.forget_many(keys[first : first + KEYS_AT_ONCE])
+        finally:
+            await cache.close()
+
+    try:
+        with ThreadPoolExecutor(1) as thread:  # the caller's thread may have a running event loop
+            thread.submit(lambda: asyncio.run(forget())).result()
+    except errors.TieringError as exc:
+        log.info("invalidating the whole cache, because Redis was not reached: %s", exc.cause)
+        return False
+    return True

@@ -1,0 +1,61 @@
+"""Anchor the audit trail's hash chain outside the database, and verify the chain against those anchors."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime
+from itertools import islice
+
+from tiering import errors
+from tiering.lifecycle.integrity import anchors, marks
+from tiering.lifecycle.plan import audit as chain
+from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
+from tiering.model import Span
+from tiering.policy.spans import add
+from tiering.stores.ledger import audit
+from tiering.stores.opening import Stores
+
+FINDINGS_MAX = 10
+"""The most breaks to report: all after the first may be its consequences."""
+
+ANCHOR_KEPT = Span(months=12)
+"""The object lock period of an anchor, if the bucket supports object lock."""
+
+
+def anchor_head(stores: Stores, now: datetime) -> chain.ChainAnchor | None:
+    """Store the chain's head as a small object in the lake bucket, once per head. Return None if the chain is empty.
+
+    Also advances the high-water marks. If the bucket is unavailable or the stores diverge, a later run writes it.
+    """
+    head = audit.head(stores.warm)
+    if head is None:
+        return None
+    position, digest, clock = head
+    anchor = chain.ChainAnchor(position, digest)
+    # Without object lock, only the bucket's access policy protects the anchor.
+    until = add(max(now, clock), ANCHOR_KEPT) if stores.objects.is_lockable() else None
+    if mark := marks.advance(stores):
+        with suppress(errors.AlreadyExists, errors.TransientError):
+            anchors.write(stores.objects, anchor, mark, now, until)
+    return anchor
+
+
+def check_chain(stores: Stores, *, went_back: bool = False) -> list[FsckFinding]:
+    """Recompute the whole chain and compare it with every anchor. The earliest break comes first.
+
+    Anchors that a restore explains are no breaks. They are a divergence until a reconciliation accepts them, and a note
+    from then on. `went_back` says that the high-water marks show a restore of the ledger.
+    """
+    applying = set(anchors.listed(stores.objects))
+    abandoned, acceptances = anchors.abandoned(stores, went_back=went_back), anchors.acceptances(stores.warm)
+    applying.difference_update(abandoned, *(acceptance.anchors for acceptance in acceptances))
+    breaks = chain.breaks((chain.ChainLink(*link) for link in audit.links(stores.warm)), applying)
+    findings = [
+        FsckFinding(FindingCode.BROKEN_CHAIN, found.subject, found.text) for found in islice(breaks, FINDINGS_MAX)
+    ]
+    if abandoned:
+        text = f"the lake has an anchor of link {abandoned[-1].position} from a history that a restore abandoned"
+        findings.append(FsckFinding(FindingCode.DIVERGED, "audit trail", text))
+    return findings + [
+        FsckFinding(FindingCode.RESTORED_CHAIN, f"audit row {a.audit_id}", a.describe(applying)) for a in acceptances
+    ]

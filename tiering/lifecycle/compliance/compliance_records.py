@@ -1,0 +1,264 @@
+"""Keep the compliance records in every location: the ledger, the lake bucket of each region, and the backup location.
+
+A record is a small write-once object, `compliance/<kind>/<hash of its content>`. In the backup location it is
+encrypted, and the key's id is appended to its name, so that it is written again after the key has changed. A location
+that is unavailable does not stop an operation: it is reported, and the next `synchronize` fills it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import logging
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar, get_args
+
+from pydantic import TypeAdapter
+
+from tiering import errors
+from tiering.lifecycle.plan.compliance import (
+    PREFIX,
+    ErasedObjects,
+    ErasureCertificate,
+    ErasureRequest,
+    HoldChange,
+    successors_of,
+)
+from tiering.stores.keyring import Keyring
+from tiering.stores.ledger import compliance
+from tiering.stores.limits import fetch_bytes
+from tiering.stores.opening import Stores
+from tiering.stores.owner.plan import LAKE, VAULT, RefusalKind
+from tiering.stores.ports import ObjectStore
+
+log = logging.getLogger(__name__)
+
+TIMEOUT_SECONDS = 10
+"""How long a request to another region or the backup location may take. It is not retried."""
+
+RECORD_BYTES_MAX = 64 << 20
+PARALLEL_REQUESTS = 8
+_KEY = re.compile(rf"{PREFIX}([a-z]+/[0-9a-f]{{32}})(\.[0-9a-f]+)?")
+_INSTALLATION = re.compile(rb'{"installation_id":"([0-9a-f-]+)"')
+
+Record = HoldChange | ErasureRequest | ErasureCertificate | ErasedObjects
+AnyRecord = TypeVar("AnyRecord", HoldChange, ErasureRequest, ErasureCertificate, ErasedObjects)
+_ADAPTERS: dict[str, TypeAdapter[Any]] = {form.KIND: TypeAdapter(form) for form in get_args(Record)}
+
+
+@dataclass
+class _RecordLocation:
+    """One location outside the database. After its first failure, `problem` is set and it is no longer written."""
+
+    name: str
+    objects: ObjectStore
+    keys: Keyring | None = None
+    store: str = ""
+    """Its name among the stores that have an owner; empty for a mirror."""
+    listed: dict[str, list[str]] = field(default_factory=dict)
+    problem: str = ""
+
+    def scan(self, kind: str) -> None:
+        for stat in self.objects.list(PREFIX + (f"{kind}/" if kind else "")):
+            if match := _KEY.fullmatch(stat.key):
+                self.listed.setdefault(match[1], []).append(stat.key)
+
+    def key_of(self, name: str) -> str:
+        return PREFIX + name + (f".{self.keys.newest()[0].hex()}" if self.keys else "")
+
+    def lacks(self, name: str) -> bool:
+        return not self.problem and self.key_of(name) not in self.listed.get(name, ())
+
+    def get(self, name: str, key: str) -> bytes:
+        body = fetch_bytes(self.objects, key, RECORD_BYTES_MAX)
+        body = self.keys.decrypt(body, name) if self.keys else body
+        if _name(name.partition("/")[0], body) != name:
+            raise errors.CorruptCopy("read", key, "its content does not match its name")
+        return body
+
+    def put(self, bodies: Mapping[str, bytes]) -> None:
+        for name in filter(self.lacks, bodies):
+            body = self.keys.encrypt(bodies[name], name) if self.keys else bodies[name]
+            with suppress(errors.AlreadyExists):
+                self.objects.put_new(self.key_of(name), io.BytesIO(body), len(body), hashlib.sha256(body).hexdigest())
+
+
+def add(stores: Stores, records: Sequence[Record], *, requires_lake: bool = False) -> list[str]:
+    """Write records to every location, and last to the ledger. Return a sentence for each location that failed.
+
+    Raises:
+        BadArgument: a record contains text that cannot be stored.
+        StoreUnavailable: `requires_lake` is set and the lake bucket cannot be written.
+    """
+    bodies = dict(_encode(record, stores.ownership.installation_id()) for record in records)
+    if not bodies:
+        return []
+    locations, problems = _open(stores)
+    if requires_lake:
+        locations[0].put(bodies)
+    _on_each(locations[1:] if requires_lake else locations, lambda location: location.put(bodies))
+    compliance.put_records(stores.warm, bodies)
+    return _report(locations, problems)
+
+
+def synchronize(stores: Stores, kind: str = "") -> list[str]:
+    """Copy every record, or those of one kind, to each location that lacks it. Return a sentence for each failure."""
+    locations, problems = _open(stores)
+    _on_each(locations, lambda location: location.scan(kind))
+    known = compliance.record_names(stores.warm, kind)
+    fetched = _fetch_own(stores, locations, known, problems)
+    compliance.put_records(stores.warm, fetched)
+    lacking = [name for name in known | fetched.keys() if any(location.lacks(name) for location in locations)]
+    if lacking:
+        bodies = compliance.record_bodies(stores.warm, kind, lacking)
+        _on_each(locations, lambda location: location.put(bodies))
+    return _report(locations, problems)
+
+
+def read(stores: Stores, form: type[AnyRecord], *, is_synchronized: bool = False) -> list[AnyRecord]:
+    """Return the records of one kind from all reachable locations. Read-only.
+
+    After `synchronize` the ledger has them all, and `is_synchronized` saves the requests to the other locations.
+    """
+    bodies = compliance.record_bodies(stores.warm, form.KIND)
+    if not is_synchronized:
+        locations, problems = _open(stores)
+        _on_each(locations, lambda location: location.scan(form.KIND))
+        bodies |= _fetch_own(stores, locations, bodies.keys(), problems)
+        _report(locations, problems)
+    return _decode(form, bodies)
+
+
+def read_backed_up(objects: ObjectStore, keys: Keyring, form: type[AnyRecord]) -> list[AnyRecord]:
+    """Return the records of one kind from the backup location alone; raise if it cannot be listed."""
+    location = _RecordLocation("the backup location", objects, keys)
+    location.scan(form.KIND)
+    return _decode(form, _fetch([location], (), []))
+
+
+class BucketRecords:
+    """Reads the records of erased objects from lake buckets, without a database. Each is fetched only once."""
+
+    def __init__(self, buckets: Sequence[ObjectStore]) -> None:
+        self._buckets = buckets
+        self._names: set[str] = set()
+        self._records: list[ErasedObjects] = []
+
+    def erased_objects(self) -> dict[str, str | None]:
+        """Map each erased object's key to its successor, as in `ErasedObjects`; raise if a bucket cannot be listed."""
+        locations, problems = [_RecordLocation("a lake bucket", bucket) for bucket in self._buckets], list[str]()
+        for location in locations:
+            location.scan(ErasedObjects.KIND)
+        bodies = _fetch(locations, self._names, problems)
+        _report(locations, problems)
+        self._names |= bodies.keys()
+        self._records += _decode(ErasedObjects, bodies)
+        return successors_of(self._records)
+
+
+def _open(stores: Stores) -> tuple[list[_RecordLocation], list[str]]:
+    """Return the locations, this region's lake bucket first, and a sentence for each that is misconfigured."""
+    locations, problems = [_RecordLocation("the lake bucket", stores.objects, store=LAKE)], []
+    try:
+        for region, bucket in stores.open_regions().items():
+            locations.append(_RecordLocation(f"region {region}", replace(bucket, timeout_seconds=TIMEOUT_SECONDS)))
+    except errors.SettingsError as exc:
+        problems.append(f"The compliance records in other regions are not up to date: {exc}")
+    try:
+        if backups := stores.open_backups(TIMEOUT_SECONDS):
+            locations.append(_RecordLocation("the backup location", *backups, store=VAULT))
+    except errors.SettingsError as exc:
+        problems.append(f"The compliance records in the backup location are not up to date: {exc}")
+    return locations, problems
+
+
+def _on_each(locations: Sequence[_RecordLocation], action: Callable[[_RecordLocation], None]) -> None:
+    def attempt(location: _RecordLocation) -> None:
+        try:
+            action(location)
+        except errors.TieringError as exc:
+            location.problem = exc.cause
+
+    with ThreadPoolExecutor(PARALLEL_REQUESTS, "compliance") as pool:
+        list(pool.map(attempt, locations))
+
+
+def _fetch_own(
+    stores: Stores, locations: Sequence[_RecordLocation], known: Collection[str], problems: list[str]
+) -> dict[str, bytes]:
+    """Like `_fetch`, without the records of other installations. An old record has no ID, so its location decides."""
+    installation_id = stores.ownership.installation_id()
+    for location in locations:
+        if location.store and any(name not in known for name in location.listed):
+            survey = stores.ownership.survey([location.store])
+            if survey.refusal and survey.refusal.kind is RefusalKind.STRANGER:
+                location.listed, location.problem = {}, survey.refusal.cause
+    fetched = _fetch(locations, known, problems)
+    return {name: body for name, body in fetched.items() if not _is_foreign(body, installation_id)}
+
+
+def _is_foreign(body: bytes, installation_id: str) -> bool:
+    found = _INSTALLATION.match(body)
+    return bool(found and installation_id and found[1].decode() != installation_id)
+
+
+def _fetch(locations: Sequence[_RecordLocation], known: Collection[str], problems: list[str]) -> dict[str, bytes]:
+    """Fetch the listed records that are not `known`, each from the first location that has an intact copy."""
+
+    def first_intact(name: str) -> bytes | None:
+        cause = ""
+        for location in locations:
+            for key in location.listed.get(name, ()):
+                try:
+                    return location.get(name, key)
+                except errors.TieringError as exc:
+                    cause = exc.cause
+        problems.append(f"The compliance record {name} cannot be read, so it is not applied: {cause}.")
+        return None
+
+    names = sorted({name for location in locations for name in location.listed if name not in known})
+    with ThreadPoolExecutor(PARALLEL_REQUESTS, "compliance") as pool:
+        return {name: body for name, body in zip(names, pool.map(first_intact, names), strict=True) if body}
+
+
+def _report(locations: Sequence[_RecordLocation], problems: list[str]) -> list[str]:
+    problems += [
+        f"The compliance records in {location.name} are not up to date: {location.problem}."
+        for location in locations
+        if location.problem
+    ]
+    for problem in problems:
+        log.warning("%s", problem)
+    return problems
+
+
+def _name(kind: str, body: bytes) -> str:
+    return f"{kind}/{hashlib.sha256(body).hexdigest()[:32]}"
+
+
+def _encode(record: Record, installation_id: str) -> tuple[str, bytes]:
+    """Return a record's name and content. One that the ledger would reject must never be written: it would stay."""
+    hint = "Use UTF-8 text without NUL characters."
+    if "\0" in getattr(record, "reason", ""):
+        raise errors.BadArgument("record", "the reason", "it contains a NUL character", hint)
+    try:
+        body = _ADAPTERS[record.KIND].dump_json(record)
+    except ValueError as exc:
+        raise errors.BadArgument("record", "the reason", "it is not valid Unicode", hint) from exc
+    if installation_id:
+        body = b'{"installation_id":"%s",%s' % (installation_id.encode(), body[1:])
+    return _name(record.KIND, body), body
+
+
+def _decode(form: type[AnyRecord], bodies: Mapping[str, bytes]) -> list[AnyRecord]:
+    records = []
+    for name in sorted(bodies):
+        try:
+            records.append(_ADAPTERS[form.KIND].validate_json(bodies[name]))
+        except ValueError:
+            log.warning("The compliance record %s is malformed, so it is not applied.", name)
+    return records

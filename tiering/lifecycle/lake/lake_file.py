@@ -1,0 +1,248 @@
+"""A unit's Parquet object in the lake: write it, verify it by reading it back, publish it and fetch it.
+
+An object is written once, under a key that contains its hash. The key is recorded in the ledger before the upload, so
+the sweep never mistakes the object for an orphan. Publishing updates the Iceberg pointer, the ledger and the warm
+table in one PostgreSQL transaction.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import tempfile
+from collections.abc import Callable, Generator, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
+from typing import IO, Any
+
+import pyarrow as pa
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle.checkpoints.plan import unsigned_columns
+from tiering.lifecycle.move_context import MoveContext, both, compared_columns, fingerprint_of, made_at, verify_copy
+from tiering.model import Column, Dataset, Fingerprint, Span, State, StorageClass, Tier, Unit
+from tiering.model.table_time import is_epoch
+from tiering.policy.spans import due, unit_of
+from tiering.stores.lake.compact import change_files
+from tiering.stores.lake.file import LakeFile
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json
+from tiering.stores.limits import STORED_BYTES_MAX, fetch_into
+from tiering.stores.opening import Stores
+from tiering.stores.parquet import file as parquet
+from tiering.stores.parquet.description import LakeFileDescription
+from tiering.stores.postgres import copy as pgcopy
+from tiering.stores.postgres import fingerprint as pghash
+from tiering.stores.postgres.connection import identifier
+from tiering.stores.warm.segments import Segments, array_columns
+from tiering.suite_files import load_suite
+
+
+def lake_key(unit: Unit, length: Span, sha256: str) -> str:
+    """Return the object key of a unit's file: `lake/market_bars/year=2024/month=01/20240105-g1-<hash>.parquet`.
+
+    Any engine understands the Hive-style path. With the hash, a key always means the same content: a repeated write is
+    harmless, and a write whose outcome is unknown can be checked by reading.
+    """
+    path = f"year={unit.begin:%Y}"
+    if length.months < 12:
+        path += f"/month={unit.begin:%m}"
+    return f"lake/{unit.dataset}/{path}/{unit.slug}-g{unit.generation}-{sha256[:16]}.parquet"
+
+
+def warm_relation(work: MoveContext, columns: tuple[Column, ...]) -> sql.Composable:
+    """Return the SQL relation that yields the unit's warm rows, whether or not they are compressed."""
+    unit = work.home(Tier.WARM)
+    with work.stores.warm.transaction("find", str(work.unit)) as connection:
+        return work.stores.warm_tables.relation(connection, work.dataset, unit, columns)
+
+
+Passing = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]
+
+
+def write_object(
+    work: MoveContext,
+    relation: sql.Composable,
+    columns: tuple[Column, ...],
+    passing: Passing = iter,
+    state: State = State.COPIED,
+) -> MoveRecord:
+    """Export a relation with `write_batches`. The rows go through `passing`; if it raises, nothing is uploaded."""
+    with closing(read_rows(work, relation, columns)) as batches:
+        return write_batches(work, passing(batches), columns, lambda: made_at(state), state)
+
+
+def write_batches(
+    work: MoveContext,
+    batches: Iterable[pa.RecordBatch],
+    columns: tuple[Column, ...],
+    details: Callable[[], MoveDetails] = MoveDetails,
+    state: State = State.COPIED,
+) -> MoveRecord:
+    """Write batches as a Parquet file, upload it under a content-hashed key and advance the move to `state`.
+
+    `state` is SEALED when the check step makes the copy. `details` is called after the last batch and returns more
+    details to record.
+    """
+    stores, dataset, unit = work.stores, work.dataset, work.unit
+    described = tuple((column.field_id, column.name, column.pg_type) for column in columns)
+    about = LakeFileDescription(unit, work.record.move_id, described, work.stores.ownership.installation_id())
+    # An unlinked file, which the kernel frees even if this process is killed.
+    with tempfile.TemporaryFile(dir=stores.scratch_dir) as file, ThreadPoolExecutor(1) as beside:
+        table = beside.submit(ensure_table, stores, dataset, columns, [unit])
+        order = dataset.sort or dataset.key
+        written = parquet.write_parquet(batches, columns, order, file, scratch=stores.scratch_dir, footer=about.footer)
+        table.result()
+        key = lake_key(unit, dataset.unit, written.sha256)
+        location = stores.location(key)
+        work = work.at(work.advance_and_commit(State.SEALED, target=location))
+        file.seek(0)
+        # If the key exists, an earlier attempt uploaded the same content. The verify step reads it back.
+        with suppress(errors.AlreadyExists):
+            _put(work, key, file, written)
+    of_object = MoveDetails(object_key=key, sha256=written.sha256, field_id_max=max(c.field_id for c in columns))
+    return work.advance_and_commit(
+        state, row_count=written.row_count, bytes_after=written.size_bytes, details=of_object | details()
+    )
+
+
+def ensure_table(stores: Stores, dataset: Dataset, columns: tuple[Column, ...], units: Iterable[Unit] = ()) -> None:
+    """Create or evolve a dataset's Iceberg table.
+
+    It is unpartitioned if a file could span two months, as an owner's partitions may, or the time is a number. Readers
+    then skip files by their statistics.
+    """
+    is_aligned = all(unit.end <= unit_of(unit.begin, dataset.unit)[1] for unit in units)
+    length = dataset.unit if is_aligned and not dataset.table and not is_epoch(dataset) else Span()
+    stores.lake.ensure_table(dataset.name, columns, length, dataset.time_column)
+
+
+def _put(work: MoveContext, key: str, file: IO[bytes], written: parquet.ParquetReceipt) -> None:
+    """Upload the file. For a dataset with `lock`, put it under object lock until its retention ends."""
+    objects, retention = work.stores.objects, work.dataset.policy.retention
+    until = due(work.unit.end, retention) if work.dataset.lock and retention else None
+    if until is None or until <= work.now:
+        objects.put_new(key, file, written.size_bytes, written.sha256)
+        return
+    if not objects.is_lockable():
+        raise errors.PermanentError(
+            "copy",
+            str(work.unit),
+            f"dataset {work.dataset.name} requires object lock, but bucket {work.stores.lake_bucket} does not have it",
+            "Run `tiering install --enable-object-lock`, which cannot be undone; or remove `lock` from the policy.",
+        )
+    objects.put_new(key, file, written.size_bytes, written.sha256, locked_until=until)
+
+
+def read_rows(
+    work: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]
+) -> Generator[pa.RecordBatch, None, None]:
+    """Read a relation's rows. A table is read over several connections, and segments as arrays."""
+
+    def connect() -> Connection:
+        return work.stores.warm.connect(f"export {work.unit}")
+
+    if isinstance(relation, sql.Identifier):
+        yield from pgcopy.read_parallel(connect, relation.strings, columns)
+    elif isinstance(relation, Segments) and (arrays := array_columns(work.dataset, columns)) is not None:
+        table, stored = identifier(relation.table).strings, relation.as_stored(columns)
+        yield from pgcopy.read_parallel(connect, table, columns, through=stored, arrays=arrays, readers=2)
+    else:
+        with closing(connect()) as connection:
+            yield from pgcopy.read_batches(connection, relation, columns)
+
+
+def verify_object(work: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
+    """Verify the object's hash, and compare its rows with the fingerprint that PostgreSQL computes of the source."""
+    subject, newest = str(work.unit), work.record.details.field_id_max
+    # A column that was added after the export has its initial default in all of these rows.
+    columns = tuple(column for column in columns if newest is None or column.field_id <= newest)
+    compared = compared_columns(work.dataset, columns)
+
+    def read_back() -> Fingerprint:
+        with fetched(work.stores, written_unit(work)) as file:
+            return pghash.fingerprint_batches(parquet.read_parquet_batches(file, compared), compared, work.dataset.key)
+
+    def hash_source() -> Fingerprint:
+        with work.stores.warm.transaction("fingerprint", subject, read_only=True) as connection:
+            if isinstance(relation, Segments) and (known := _known_fingerprint(work, relation.stamp(connection))):
+                return pghash.without_counts(known)
+            return pghash.hash_sums(connection, relation, compared, work.dataset.key, _unsigned(work, compared))
+
+    source, whole = both(hash_source, read_back)
+    copied = pghash.without_counts(whole)
+    if source != copied:  # a real difference, changed columns or negative values; the full fingerprint decides
+        source, copied = fingerprint_of(work.stores.warm, relation, work.dataset, columns, subject), whole
+    verify_copy(subject, source, copied, work.record.bytes_after)
+    return whole
+
+
+def _known_fingerprint(work: MoveContext, stamp: str) -> Fingerprint | None:
+    """Return the fingerprint that PostgreSQL computed when the unit was compressed, if no segment has changed since."""
+    moves = work.stores.ledger.moves(work.dataset.name, [State.COMMITTED, State.RECLAIMED], work.unit.begin)
+    known = (move.details.compressed_fingerprint for move in moves if stamp and move.details.segments_stamp == stamp)
+    return fingerprint_from_json(next(known, None))
+
+
+def _unsigned(work: MoveContext, columns: Iterable[Column]) -> frozenset[str]:
+    """Return the columns in which the checkpoint has ruled out negative values. They are cheaper to hash."""
+    with suppress(errors.PolicyError):  # the suite was broken after the check; this only costs time
+        if not work.record.forced_because:
+            return unsigned_columns(load_suite(work.dataset), columns)
+    return frozenset()
+
+
+def written_unit(work: MoveContext) -> UnitRecord:
+    """Build the ledger record of the object that this move has written."""
+    move = work.record
+    sha256 = move.details.sha256
+    return UnitRecord(work.unit, Tier.COLD, move.target, False, move.row_count, move.bytes_after, sha256=sha256)
+
+
+def publish(work: MoveContext, connection: Connection, replaces: UnitRecord | None) -> MoveRecord:
+    """Point the Iceberg table and the ledger at the new object, in the commit's transaction.
+
+    Raises:
+        CommitConflict: another commit updated the Iceberg pointer first; the caller retries the transaction.
+    """
+    stores, name, record = work.stores, work.dataset.name, work.record
+    file = LakeFile(record.target, record.bytes_after, record.row_count)
+    # A deep-archived file is not in the table.
+    gone = [replaces.location] if replaces and replaces.storage_class is not StorageClass.DEEP_ARCHIVE else []
+    change_files(connection, stores.lake, name, add=[file], remove=gone)
+    fingerprint = fingerprint_from_json(record.details.fingerprint)
+    stores.ledger.put_unit(connection, replace(written_unit(work), fingerprint=fingerprint))
+    if replaces is not None:
+        work.trash(connection, "lake", replaces.location, replaces.size_bytes)
+    return work.advance(connection, State.COMMITTED)
+
+
+def withdraw(work: MoveContext, connection: Connection, old: UnitRecord) -> None:
+    """Take a unit's object out of the Iceberg table and trash it, in the commit's transaction."""
+    if old.storage_class is not StorageClass.DEEP_ARCHIVE:
+        change_files(connection, work.stores.lake, work.dataset.name, remove=[old.location])
+    work.trash(connection, "lake", old.location, old.size_bytes)
+
+
+@contextmanager
+def fetched(stores: Stores, record: UnitRecord) -> Iterator[IO[bytes]]:
+    """Download a lake object into an unlinked temporary file and verify its hash.
+
+    Raises:
+        CorruptCopy: the size or hash does not match the ledger.
+    """
+    hint = f"All other copies are kept. If the unit is cold, run `tiering scrub --object {record.location}`."
+    with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
+        try:
+            fetch_into(stores.objects, stores.key(record.location), file, record.size_bytes or STORED_BYTES_MAX)
+        except errors.CorruptCopy as exc:
+            raise errors.CorruptCopy(exc.operation, record.location, exc.cause, hint) from exc
+        file.seek(0)
+        digest: Any = hashlib.file_digest(file, "sha256")
+        if record.sha256 and digest.hexdigest() != record.sha256:
+            cause = f"sha256 of {record.location} is not the one recorded"
+            raise errors.CorruptCopy("read back", str(record.unit), cause, hint)
+        file.seek(0)
+        yield file

@@ -1,0 +1,109 @@
+"""Ensure that lake objects are readable. For one in deep archive, request its restore and raise without waiting."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
+
+from tiering import errors
+from tiering.lifecycle.lake import deep_archive
+from tiering.lifecycle.plan.storage_class import RESTORE_DAYS, known_class
+from tiering.model import StorageClass, Tier
+from tiering.model.text import plural
+from tiering.stores.ledger.objects import ObjectRecord
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.opening import Stores
+from tiering.stores.owner.plan import LAKE
+
+UNREADABLE = StorageClass.DEEP_ARCHIVE
+
+
+def is_out_of_lake(unit: UnitRecord) -> bool:
+    """Return whether a cold unit's object is in deep archive, and so listed in the ledger but not in Iceberg."""
+    return unit.tier is Tier.COLD and unit.storage_class is UNREADABLE
+
+
+def require_readable(
+    stores: Stores, record: UnitRecord, now: datetime, *, speed: str = "Standard", days: int = RESTORE_DAYS
+) -> None:
+    """Require that a cold unit's object is readable now. Repeated calls request its restore only once.
+
+    Raises:
+        InDeepArchive: the object is being restored; the error has the expected completion time.
+    """
+    if not is_out_of_lake(record):
+        return
+    row = object_of(stores, record, "", record.storage_class)
+    status = deep_archive.request_one(stores, row, now, days, speed)
+    if status.ready_at is not None:
+        raise _not_yet(str(record.unit), record.unit.dataset, row.key, status.ready_at)
+
+
+def require_all_readable(stores: Stores, records: Iterable[UnitRecord], now: datetime) -> None:
+    """Like `require_readable` for several units: request every restore, then raise for the one that finishes last."""
+    waiting: list[errors.InDeepArchive] = []
+    for record in records:
+        try:
+            require_readable(stores, record, now)
+        except errors.InDeepArchive as exc:
+            waiting.append(exc)
+    if waiting:
+        raise max(waiting, key=lambda exc: exc.ready_about or now)
+
+
+def require_present(stores: Stores, records: Sequence[UnitRecord]) -> None:
+    """Require that the bucket has the objects of those units of one dataset that are cold.
+
+    Raises:
+        NotReconciled: an object is missing.
+    """
+    cold = [record for record in records if record.tier is Tier.COLD]
+    listed = {stores.location(o.key) for o in stores.objects.list(f"lake/{cold[0].unit.dataset}/")} if cold else ()
+    if missing := [record for record in cold if record.location not in listed]:
+        more = f", as are those of {plural(len(missing) - 1, 'later unit')}" if len(missing) > 1 else ""
+        hint = "Run `tiering reconcile`: it returns a unit to its superseded copy, or reports what is lost."
+        if refusal := stores.ownership.survey([LAKE]).refusal:
+            more, hint = f"{more}: {refusal.cause}", refusal.hint
+        raise errors.NotReconciled(
+            "read", missing[0].unit.name, f"its object {missing[0].location} is missing{more}", hint
+        )
+
+
+def require_datasets_readable(stores: Stores, datasets: Iterable[str], now: datetime) -> None:
+    """Like `require_all_readable` for every lake object of the datasets.
+
+    This includes superseded objects, which no unit refers to and whose content is known only by reading them.
+    """
+    waiting = [(r.ready_at, r) for name in datasets for r in _request_all(stores, name, now) if r.ready_at is not None]
+    if waiting:
+        ready_at, last = max(waiting, key=lambda pair: pair[0])
+        names = ", ".join(sorted({row.dataset for _, row in waiting}))
+        raise _not_yet(f"{plural(len(waiting), 'object')} of {names}", last.dataset, last.key, ready_at)
+
+
+def _request_all(stores: Stores, dataset: str, now: datetime) -> Iterator[ObjectRecord]:
+    units = {stores.key(home.location): home.unit for home in stores.ledger.units(dataset) if home.tier is Tier.COLD}
+    for stat in stores.objects.list(f"lake/{dataset}/"):
+        if known_class(stat.storage_class) is UNREADABLE:
+            unit = units.get(stat.key)
+            begin, made = (unit.begin, unit.end) if unit else (stat.modified_at, stat.modified_at)
+            row = ObjectRecord(stores.objects.bucket, stat.key, dataset, begin, stat.etag, stat.size, made, UNREADABLE)
+            yield deep_archive.request_one(stores, row, now, RESTORE_DAYS, "Standard")
+
+
+def _not_yet(subject: str, dataset: str, key: str, ready_at: datetime) -> errors.InDeepArchive:
+    return errors.InDeepArchive(
+        "read",
+        subject,
+        f"cold, restore requested, ready about {ready_at:%Y-%m-%d %H:%M}Z",
+        f"Retry then; `tiering objects status --dataset {dataset}` shows the progress.",
+        key=key,
+        is_requested=True,
+        ready_about=ready_at,
+    )
+
+
+def object_of(stores: Stores, unit: UnitRecord, etag: str, storage_class: StorageClass) -> ObjectRecord:
+    """Build the `tiering.object` record of a unit's object. Its creation time is the unit's end, where ages start."""
+    key, of = stores.key(unit.location), unit.unit
+    return ObjectRecord(stores.objects.bucket, key, of.dataset, of.begin, etag, unit.size_bytes, of.end, storage_class)

@@ -1,0 +1,1 @@
+"""Work on cold units outside the scheduled moves: compaction, rehydration and backfill."""

@@ -1,0 +1,160 @@
+"""Backfill: write historical rows, or corrections to them, to the lake immediately.
+
+One transaction inserts the rows into the hot table, where every reader sees them. Their units then go through the
+ordinary moves to the lake without waiting for a schedule; a unit that already has a copy gets its next generation. A
+crash before that transaction changes nothing; after it, the next call or flow run continues. Rows that are already
+stored unchanged are skipped, so a backfill is idempotent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import closing
+from dataclasses import dataclass
+from datetime import datetime
+from io import BytesIO
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle import install
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.move_context import retrying
+from tiering.lifecycle.plan.backfill import plan_backfill, require_due_for_lake
+from tiering.lifecycle.plan.grid import UnitGrid
+from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.tables.stored_rows import find_stored, same_key
+from tiering.model import Dataset, State, Unit
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import execute, execute_format, fetch, identifier, mapped, names
+from tiering.stores.postgres.late_guard import pass_guard
+
+ATTEMPTS = 60
+"""Retries while another run has leased a unit; about a minute in total."""
+
+ROUNDS = 12
+"""Planning rounds. A unit needs at most three moves, but other writers may add late rows meanwhile."""
+
+_GIVEN, _THERE = "pg_temp.backfill_given", "pg_temp.backfill_there"
+
+
+@dataclass(frozen=True, slots=True)
+class BackfillResult:
+    """The result of a backfill.
+
+    Attributes:
+        units: the units that the rows belong to, all of them now in the lake.
+        changed: the number of rows that were new or different.
+    """
+
+    units: tuple[Unit, ...]
+    changed: int
+
+
+def backfill(
+    stores: Stores, dataset: Dataset, columns: tuple[str, ...], lines: Iterable[bytes], now: datetime, owner: str
+) -> BackfillResult:
+    """Write rows to the lake, and return when their units are verified and committed there.
+
+    `lines` holds the rows in COPY text format, in chunks of any size. The last row with a given key wins.
+
+    Raises:
+        PermanentError: a unit is too young for the lake, or has expired. Nothing was written.
+        NotReconciled: the stores diverge after a restore or failover. Nothing was written.
+        InDeepArchive: a unit must be restored first; the restore has been requested. Nothing was written.
+        VerificationError: the rows failed a checkpoint. They are written and visible, and their unit is quarantined.
+    """
+    with closing(stores.hot.connect(f"backfill {dataset.name}")) as connection, mapped("backfill", dataset.name):
+        units = _stage(connection, dataset, read_grid(stores, dataset), columns, lines)
+        require_due_for_lake(dataset, units, now)
+        marks.guard_move(stores, f"archival write to {dataset.name}", (), advances=False)
+        install.install_dataset(stores, dataset)  # as before any run of moves: the hot table may have been altered
+        _run_moves(stores, dataset, units, now, owner, is_first=True)
+        install.create_units(stores, dataset, [(unit.begin, unit.end) for unit in units])
+        find_stored(stores, connection, dataset, _GIVEN, _THERE, now)
+        changed = _insert(connection, dataset, columns)
+        connection.commit()
+    _run_moves(stores, dataset, units, now, owner, is_first=False)
+    return BackfillResult(units, changed)
+
+
+def _stage(
+    connection: Connection, dataset: Dataset, grid: UnitGrid, columns: tuple[str, ...], lines: Iterable[bytes]
+) -> tuple[Unit, ...]:
+    """Load the rows into a temporary table with the hot table's types, and return their units."""
+    hot = identifier(partitions.hot_parent(dataset))
+    execute_format(connection, "CREATE TEMP TABLE {} AS SELECT * FROM {} WITH NO DATA", _GIVEN, hot)
+    statement = sql.SQL("COPY {} ({}) FROM STDIN").format(identifier(_GIVEN), names(columns))
+    for part in lines:
+        with connection.cursor() as cursor:
+            cursor.copy_expert(statement, BytesIO(part))
+    execute_format(connection, "ANALYZE {}", _GIVEN)
+    period = partitions.period_of(sql.Identifier(dataset.time_column), dataset, grid.odd_edges)
+    rows = fetch(connection, sql.SQL("SELECT DISTINCT {} FROM {}").format(period, identifier(_GIVEN)))
+    connection.commit()  # hold no locks while units move
+    if any(instant is None for (instant,) in rows):
+        hint = "The time column is part of the key."
+        raise errors.PermanentError("write", dataset.name, f"a row without {dataset.time_column}", hint)
+    return tuple(Unit(dataset.name, *bounds) for bounds in sorted({grid.unit_at(at) for (at,) in rows}))
+
+
+def _insert(connection: Connection, dataset: Dataset, columns: tuple[str, ...]) -> int:
+    """Upsert the new and changed rows into the hot table. For a unit that has left it, they become late rows.
+
+    Columns that were not given keep their stored values.
+    """
+    hot = partitions.hot_parent(dataset)
+    key = dataset.table_key or dataset.key
+    if not partitions.unique_key_covers(connection, hot, key):  # the table's own index may have the time too
+        key = dataset.key
+    others = [name for name in columns if name not in key] or list(key[:1])
+    kept = [
+        name for name, how in partitions.generated_kinds(connection, hot).items() if not how and name not in columns
+    ]
+    last = sql.SQL("(SELECT DISTINCT ON ({0}) * FROM {1} ORDER BY {0}, ctid DESC) g")
+    parts = {
+        "hot": identifier(hot),
+        "given": last.format(names(key), identifier(_GIVEN)),
+        "there": identifier(_THERE),
+        "columns": names(columns),
+        "all": names([*columns, *kept]),
+        "merged": sql.SQL(", ").join(
+            [*(sql.Identifier("g", n) for n in columns), *(sql.Identifier("t", n) for n in kept)]
+        ),
+        "key": names(key),
+        "same_there": same_key(dataset, "t", "g"),
+        "same_hot": same_key(dataset, "n", "g"),
+        **{alias: names(columns, alias) for alias in ("t", "g", "h", "excluded")},
+        "sets": sql.SQL(", ").join(sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in others),
+    }
+    upsert = " ON CONFLICT ({key}) DO UPDATE SET {sets} WHERE ROW({h})::text <> ROW({excluded})::text"
+    new = """INSERT INTO {hot} AS h ({columns}) SELECT {g} FROM {given}
+             WHERE NOT EXISTS (SELECT FROM {there} t WHERE {same_there})"""
+    changed = """INSERT INTO {hot} AS h ({all}) OVERRIDING SYSTEM VALUE
+                 SELECT {merged} FROM {given} JOIN {there} t ON {same_there}
+                 WHERE ROW({t})::text <> ROW({g})::text OR EXISTS (SELECT FROM {hot} n WHERE {same_hot})"""
+    pass_guard(connection)
+    return sum(execute(connection, sql.SQL(insert + upsert).format(**parts)) for insert in (new, changed))
+
+
+def _run_moves(
+    stores: Stores, dataset: Dataset, units: Collection[Unit], now: datetime, owner: str, *, is_first: bool
+) -> None:
+    """Run moves until each unit is in the lake with all its rows; see `plan_backfill`."""
+    attempts = retrying(errors.LeaseHeld, errors.CommitConflict, attempts=ATTEMPTS, pause=0.1)
+    lifecycle.finish_open(stores, dataset, now, owner)
+    for _ in range(ROUNDS):
+        residences, _newest = lifecycle.survey(stores, dataset)
+        plan = plan_backfill(dataset, residences, units, now, is_first=is_first)
+        if not plan.moves:
+            return
+        for move_id in lifecycle.begin_moves(stores, plan):
+            receipt = attempts(lifecycle.run_move, stores, move_id, now, owner)
+            if receipt.state is State.QUARANTINED:
+                hint = f"The rows are stored and visible. Fix the cause, then `tiering release {receipt.unit.name}`."
+                raise errors.VerificationError("write", str(receipt.unit), receipt.problem, hint)
+    cause = "its units change faster than they can be moved to the lake"
+    raise errors.CommitConflict("write", dataset.name, cause, "The rows are stored and visible. Retry the call.")

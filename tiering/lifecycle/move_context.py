@@ -1,0 +1,225 @@
+"""`MoveContext`, the context that every step of a move receives, and the helpers that transitions share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import TypeVar, Unpack
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_random_exponential
+
+from tiering import errors
+from tiering.lifecycle.schema import columns
+from tiering.lifecycle.schema.columns import ColumnLayout
+from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, State, Tier, Transition, Unit
+from tiering.stores.bson.columns import document_columns
+from tiering.stores.ledger import units
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord, MoveUpdate, UnitRecord
+from tiering.stores.ledger.survey import rows_before
+from tiering.stores.ledger.units import held
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import fingerprint as pghash
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
+from tiering.stores.postgres.rows.catalog import moves_by_rows
+
+First = TypeVar("First")
+Second = TypeVar("Second")
+
+
+def made_at(state: State) -> MoveDetails:
+    """Return the details that record whether the check step made the copy, given the move's state afterwards."""
+    return MoveDetails(is_copied_at_check=state is State.SEALED or None)
+
+
+def copied_at_check(work: MoveContext) -> MoveRecord | None:
+    """Advance the move to COPIED if its check step made the copy. Return None if a copy is still needed."""
+    if not work.record.details.is_copied_at_check:
+        return None
+    return work.advance_and_commit(State.COPIED, details=MoveDetails(is_copied_at_check=None))
+
+
+def require_no_hold(work: MoveContext, connection: Connection, operation: str = "expire") -> None:
+    """Raise HeldError if the unit is under legal hold. A new hold waits until this transaction ends."""
+    reason = held(connection, work.unit)
+    if reason:
+        raise errors.HeldError(
+            operation, str(work.unit), f"under legal hold: {reason}", "Lift the hold first: `tiering hold lift`."
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class MoveContext:
+    """The context of one step: the leased move, its dataset, the stores and the run's `now`.
+
+    Attributes:
+        read_layout: returns a dataset's columns, cached for a group of moves. If None, every access reads them.
+    """
+
+    stores: Stores
+    dataset: Dataset
+    record: MoveRecord
+    now: datetime
+    owner: str
+    read_layout: Callable[[Dataset], ColumnLayout] | None = None
+
+    @property
+    def unit(self) -> Unit:
+        """The unit being moved."""
+        return self.record.unit
+
+    def home(self, *tiers: Tier) -> UnitRecord:
+        """Read the unit's current ledger record.
+
+        Raises:
+            NotFound: the unit is not in the ledger, or not in any of the given tiers.
+        """
+        found = self.stores.ledger.unit(self.dataset.name, self.unit.begin)
+        if found is None or (tiers and found.tier not in tiers):
+            cause = f"not in the {' or '.join(tiers)} tier" if tiers else "not in the ledger"
+            raise errors.NotFound(str(self.record.transition), str(self.unit), cause, "Run `tiering fsck`.")
+        return found
+
+    def row_count_before(self) -> int | None:
+        """Return the row count of the preceding unit, if it passed its checkpoint. None except for HOT_TO_WARM."""
+        if self.record.transition is not Transition.HOT_TO_WARM:
+            return None
+        with self.stores.warm.transaction("count rows before", str(self.unit)) as connection:
+            return rows_before(connection, self.unit)
+
+    def moves_by_rows(self) -> bool:
+        """Return whether the unit's rows leave an ordinary table, and are not a partition."""
+        if not self.dataset.table:
+            return False
+        with self.stores.hot.transaction("inspect", self.dataset.table) as connection:
+            return moves_by_rows(connection, self.dataset)
+
+    def at(self, record: MoveRecord) -> MoveContext:
+        """Return this context with an updated move record."""
+        return replace(self, record=record)
+
+    def advance(self, connection: Connection, state: State, **update: Unpack[MoveUpdate]) -> MoveRecord:
+        """Advance the move in the transaction that holds the step's effects."""
+        return self.stores.ledger.advance(connection, self.record, state, **update)
+
+    def advance_and_commit(self, state: State, **update: Unpack[MoveUpdate]) -> MoveRecord:
+        """Advance the move in its own transaction."""
+        return self.stores.ledger.advance_and_commit(self.record, state, **update)
+
+    def seal_unit(self, unit: UnitRecord) -> MoveRecord:
+        """Advance the move to SEALED with a unit's current copy as its source."""
+        return self.advance_and_commit(
+            State.SEALED, source=unit.location, bytes_before=unit.size_bytes, row_count=unit.row_count
+        )
+
+    def verified(self, **update: Unpack[MoveUpdate]) -> MoveRecord:
+        """Advance the move to VERIFIED and count the verification as a passed checkpoint."""
+        update["checkpoints_passed"] = self.record.checkpoints_passed + 1
+        return self.advance_and_commit(State.VERIFIED, **update)
+
+    @contextmanager
+    def commit(self) -> Iterator[Connection]:
+        """Open the transaction that commits the move, in the ledger's database and with a short lock timeout."""
+        with self.stores.warm.transaction("commit", str(self.record), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            yield connection
+
+    def columns(self) -> tuple[Column, ...]:
+        """Return the columns that the hot table currently has.
+
+        Raises:
+            IncompatibleColumns: a type changed in a way that the stored data cannot follow.
+        """
+        if self.dataset.form is Form.DOCUMENTS:
+            return document_columns(self.dataset)
+        return self._layout().require_compatible()
+
+    def stored_columns(self) -> tuple[Column, ...]:
+        """Return the columns of the warm and cold copies, including those dropped from the hot table."""
+        return self._layout().stored
+
+    def _layout(self) -> ColumnLayout:
+        if self.read_layout:
+            return self.read_layout(self.dataset)
+        return columns.record_layout(self.stores, self.dataset, self.owner)
+
+    def audit(self, connection: Connection, action: str, **details: object) -> None:
+        """Append to the audit trail, in the commit's transaction."""
+        details |= {"move_id": self.record.move_id, "generation": self.unit.generation}
+        units.audit(connection, self.owner, action, self.dataset.name, self.unit.begin, details)
+
+    def trash(self, connection: Connection, store: str, location: str, size_bytes: int = 0) -> None:
+        """Record a superseded copy for the sweep, in the commit's transaction."""
+        keep_until = self.record.details.keep_until
+        self.stores.ledger.put_trash(connection, self.record, store, location, size_bytes, self.now, keep_until)
+
+    def trash_partition(self, connection: Connection, unit: UnitRecord, kind: str) -> None:
+        """Detach a unit from the warm table and trash it, in the commit's transaction. `kind` ends the trash name."""
+        name = partitions.trash_table(self.unit, self.record.move_id, kind)
+        location = self.stores.warm_tables.take(connection, self.dataset, unit, name)
+        self.trash(connection, "warm", location, unit.size_bytes)
+
+
+def retrying(*retried: type[Exception], attempts: int, pause: float) -> Retrying:
+    """Build a retry policy with exponential backoff, from `pause` seconds up to 20 times that.
+
+    Jitter keeps two runs that collided once from colliding again.
+    """
+    return Retrying(
+        retry=retry_if_exception_type(retried),
+        wait=wait_random_exponential(multiplier=pause, max=20 * pause),
+        stop=stop_after_attempt(attempts),
+        reraise=True,
+    )
+
+
+def compared_columns(dataset: Dataset, columns: tuple[Column, ...]) -> tuple[Column, ...]:
+    """Return the columns to fingerprint: the dataset's `fingerprint` list plus its key, or all by default."""
+    if not dataset.fingerprint:
+        return columns
+    return tuple(c for c in columns if c.name in dataset.fingerprint or c.name in dataset.key)
+
+
+def fingerprint_of(
+    database: Postgres,
+    relation: sql.Composable,
+    dataset: Dataset,
+    columns: tuple[Column, ...],
+    subject: str,
+    version: int = FINGERPRINT_VERSION,
+) -> Fingerprint:
+    """Compute a relation's fingerprint inside PostgreSQL: one scan, independent of our decoders."""
+    compared = compared_columns(dataset, columns)
+    with database.transaction("fingerprint", subject, read_only=True) as connection:
+        return pghash.fingerprint(connection, relation, compared, dataset.key, version)
+
+
+def require_equal(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
+    """Raise FingerprintMismatch, listing the differences, if a copy does not equal its source."""
+    differences = source.differences(copy)
+    if differences:
+        raise errors.FingerprintMismatch(
+            "verify",
+            subject,
+            "; ".join(differences[:5]),
+            "Both copies are kept and the unit is quarantined. Find out which is wrong, then `tiering release` it.",
+        )
+
+
+def verify_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes: int) -> None:
+    """Raise FingerprintMismatch if a copy differs from its source or has no bytes."""
+    require_equal(subject, source, copy)
+    if size_bytes < 1:
+        raise errors.FingerprintMismatch("verify", subject, "the copy is empty", "Both copies are kept.")
+
+
+def both(first: Callable[[], First], second: Callable[[], Second]) -> tuple[First, Second]:
+    """Run two functions concurrently and return both results. The first one's error is raised after both finish."""
+    with ThreadPoolExecutor(2) as pool:
+        first_result, second_result = pool.submit(first), pool.submit(second)
+        return first_result.result(), second_result.result()

@@ -1,0 +1,251 @@
+"""Find where each unit of a dataset is, and plan the moves that are due. Read-only.
+
+Separate from moves.py, so that planning does not import the code that runs moves.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, TypeVar
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle import files
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.documents import locations
+from tiering.lifecycle.plan.grid import UnitGrid, overlapping
+from tiering.lifecycle.plan.moves import plan_moves
+from tiering.lifecycle.plan.placement import ActivePins, collect
+from tiering.lifecycle.planning.row_survey import count_units, unsealed_too
+from tiering.model import Dataset, Form, Plan, Residence, State, Tier, Transition, Unit
+from tiering.policy.spans import overlaps
+from tiering.stores.ledger import catalogue as backup_rows
+from tiering.stores.ledger.kept_ranges import kept_ranges
+from tiering.stores.ledger.placement import list_pins
+from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
+from tiering.stores.ledger.survey import filled, homes, lease_owners, newest_in, read_copies, sampled_rows
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres.rows.catalog import moves_by_rows
+
+T = TypeVar("T")
+
+PARTITIONS_AT_ONCE = 1000
+"""Hot partitions probed per transaction. Each stays locked until the end, and the lock table holds a few thousand."""
+
+
+def dataset_named(stores: Stores, name: str) -> Dataset:
+    """Return a dataset of the policy file, or raise BadArgument listing the known ones."""
+    dataset = stores.policies.dataset(name)
+    if dataset is None:
+        known = ", ".join(d.name for d in stores.policies.datasets)
+        raise errors.BadArgument("find dataset", name, "not in the policy file", f"Known datasets: {known}.")
+    return dataset
+
+
+def survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
+    """Return the current location of every unit of a dataset, and the time of its newest row.
+
+    The hot tier is read before the ledger, so a unit that moves in between is found at its new location, never missed.
+    """
+    if dataset.form is Form.FILES:
+        return files.survey(stores, dataset)
+    require_definition(stores, dataset)
+    survey_hot = locations.survey_hot if dataset.form is Form.DOCUMENTS else survey_hot_table
+    hot, waiting, newest = survey_hot(stores, dataset)
+    late = {unit.begin: count for unit, count in waiting}
+    open_moves = {move.unit.begin: move for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
+    holds = {hold.begin: hold.reason for hold in stores.ledger.holds(dataset.name)}
+    with stores.warm.transaction("survey", dataset.name, read_only=True) as connection:
+        records = homes(connection, dataset.name)
+        leases = lease_owners(connection, dataset.name) if open_moves else {}
+        copies, kept = read_copies(connection, dataset.name), kept_ranges(connection, dataset.name)
+        saved = backup_rows.newest(connection) if dataset.wait_for_backup else {}
+    if any(record.tier is Tier.EXPIRED and record.unit.begin in late for record in records):
+        # The location of an expired unit is that of its trash, as long as there is any.
+        trashed = {item.begin: item.location for item in stores.ledger.trash(dataset.name) if item.move_id}
+        records = [r if r.location else replace(r, location=trashed.get(r.unit.begin, "")) for r in records]
+    # Rows that arrive before their unit's partition exists are in the late partition, but are still hot.
+    location = f"hot.{dataset.name}_late"
+    by_begin = {unit.begin: Residence(unit, Tier.HOT, location, row_count=count) for unit, count in waiting}
+    by_begin |= {r.unit.begin: r for r in hot} | {record.unit.begin: _at_home(record) for record in records}
+    is_homeless = any(home.location == location for home in by_begin.values())
+    placed = [home.unit for home in by_begin.values() if home.location != location]
+    taken = _with_empty_partitions(stores, dataset, placed) if is_homeless else []
+    doubled = _doubled(dataset, placed) if dataset.form is Form.TABLE else {}
+    residences = []
+    for begin, home in sorted(by_begin.items()):
+        move = open_moves.get(begin)
+        facts: dict[str, Any] = {
+            "late_count": 0 if home.tier is Tier.HOT else late.get(begin, 0),
+            "move_state": move.state if move else None,
+            "move_transition": move.transition if move else None,
+            "quarantine": move.problem if move and move.state is State.QUARANTINED else "",
+            "hold": holds.get(begin) or holds.get(None) or "",
+            "lease_owner": leases.get(move.move_id, "") if move else "",
+            "is_kept": overlaps(begin, home.unit.end, kept),
+            "rehydrated_until": copies.get(begin),
+            "overlaps": _first_overlap(home.unit, taken) if home.location == location else "",
+            "backed_up_at": files.backed_up_at(dataset, home.tier, saved),
+        }
+        if home.tier is Tier.HOT and begin in doubled:
+            facts["overlaps"] = doubled[begin]
+        residences.append(replace(home, **facts) if any(facts.values()) else home)
+    if newest is None and records:
+        newest = max(record.unit.end for record in records)
+    return [_with_open_merge(r, open_moves.get(r.unit.begin)) for r in residences], newest
+
+
+def _doubled(dataset: Dataset, units: Sequence[Unit]) -> dict[datetime, str]:
+    """Map the start of each unit that overlaps another to the other's name."""
+    pairs = list(overlapping((unit.begin, unit.end) for unit in units))
+    return {one[0]: Unit(dataset.name, *other).name for one, other in pairs + [pair[::-1] for pair in pairs]}
+
+
+def _at_home(record: UnitRecord) -> Residence:
+    return Residence(
+        unit=record.unit,
+        tier=record.tier,
+        location=record.location,
+        is_compressed=record.is_compressed,
+        row_count=record.row_count,
+        size_bytes=record.size_bytes,
+        storage_class=record.storage_class,
+        written_at=record.changed_at,
+    )
+
+
+def _with_empty_partitions(stores: Stores, dataset: Dataset, units: Sequence[Unit]) -> list[Unit]:
+    """Add the ranges of empty hot partitions, which are no units yet but are taken all the same; sort the result."""
+    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
+        parts = tables.hot_and_sealed(connection, dataset)
+    by_begin = {part.begin: Unit(dataset.name, part.begin, part.end) for part in parts if part.begin and part.end}
+    return sorted((by_begin | {unit.begin: unit for unit in units}).values())
+
+
+def _first_overlap(unit: Unit, taken: Sequence[Unit]) -> str:
+    """Return the name of the first unit in `taken` (sorted and disjoint) that `unit` overlaps, or an empty string."""
+    at = bisect_right(taken, unit.begin, key=lambda other: other.end)
+    # An equal range is the unit's own partition, which another run has just created.
+    return taken[at].name if at < len(taken) and taken[at].begin < unit.end and taken[at] != unit else ""
+
+
+def survey_hot_table(
+    stores: Stores, dataset: Dataset
+) -> tuple[list[Residence], list[tuple[Unit, int]], datetime | None]:
+    """Return the hot units, the late row count per unit, and the time of the newest row."""
+    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
+        parts = tables.hot_and_sealed(connection, dataset, with_sizes=True)
+        late = tables.late_partition(connection, dataset.root)
+        if is_by_rows := moves_by_rows(connection, dataset):
+            waiting = list(count_units(connection, dataset, read_grid(stores, dataset, parts)).items())
+        else:
+            has_late = tables.has_rows(connection, late)
+            waiting = late_units(connection, dataset, read_grid(stores, dataset, parts)) if has_late else []
+        newest = newest_in(connection, late, dataset.root)
+        owners = set(tables.children(connection, dataset.table)) if dataset.table and not is_by_rows else set()
+    hot = _hot_units(stores, dataset, parts)
+    # If the owner has created a moved unit's partition again, its rows are late rows.
+    moved = set(stores.ledger.bounds(dataset.name)) if owners else set()
+    waiting += [(h.unit, h.row_count or 1) for h in hot if h.location in owners and (h.unit.begin, h.unit.end) in moved]
+    for home in reversed(hot):
+        last = _unless_gone(stores, [home.location], lambda c, names: newest_in(c, names[0], dataset))
+        if last:
+            newest = max(newest or last, last)
+            break
+    return unsealed_too(stores, dataset, hot, waiting) if is_by_rows else hot, waiting, newest
+
+
+def read_grid(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition] | None = None) -> UnitGrid:
+    """Read the bounds of a dataset's units. `parts` are its hot and sealed partitions, if already listed."""
+    if parts is None and dataset.form is Form.TABLE:
+        with stores.hot.transaction("survey", dataset.name) as connection:
+            parts = tables.hot_and_sealed(connection, dataset)
+    # Hot first, ledger second: a unit that leaves the hot tier in between is found in the ledger.
+    moved = stores.ledger.bounds(dataset.name)
+    grid = UnitGrid.of(dataset.unit, moved, [(p.begin, p.end) for p in parts or () if p.begin and p.end])
+    return replace(grid, fills_gaps=bool(dataset.table))
+
+
+def late_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> list[tuple[Unit, int]]:
+    """Count the rows of the late partition by the unit they belong to, oldest first."""
+    counts: dict[tuple[datetime, datetime], int] = {}
+    for instant, count in tables.late_counts(connection, dataset, grid.odd_edges):
+        bounds = grid.unit_at(instant)
+        counts[bounds] = counts.get(bounds, 0) + count
+    return [(Unit(dataset.name, begin, end), count) for (begin, end), count in sorted(counts.items())]
+
+
+def _hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition]) -> list[Residence]:
+    """List the hot partitions that have rows, oldest first. An empty partition is not a unit yet."""
+    names, kept = [part.name for part in parts if part.is_bounded and part.size_bytes], set[str]()
+    for start in range(0, len(names), PARTITIONS_AT_ONCE):
+        kept |= _unless_gone(stores, names[start : start + PARTITIONS_AT_ONCE], filled) or set()
+    rows = {part.name: part.row_estimate for part in parts}
+    fresh = [name for name in names if name in kept and not rows[name]]  # autovacuum has not analysed them yet
+    for start in range(0, len(fresh), PARTITIONS_AT_ONCE):
+        rows |= _unless_gone(stores, fresh[start : start + PARTITIONS_AT_ONCE], sampled_rows) or {}
+    residences = [
+        Residence(Unit(dataset.name, p.begin, p.end), Tier.HOT, p.name, False, rows[p.name], p.size_bytes)
+        for p in parts
+        if p.begin and p.end and p.name in kept
+    ]
+    return sorted(residences, key=lambda home: home.unit.begin)
+
+
+def recount_hot_units(stores: Stores, dataset: Dataset, residences: Sequence[Residence]) -> list[Residence]:
+    """Count the rows of hot partitions again. A survey takes them from statistics, which lag behind a load."""
+    if dataset.form is not Form.TABLE:
+        return list(residences)
+    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
+        partitions = {
+            partition.name for partition in tables.hot_and_sealed(connection, dataset) if partition.is_bounded
+        }
+    names = [home.location for home in residences if home.location in partitions]
+    rows: dict[str, int] = {}
+    for start in range(0, len(names), PARTITIONS_AT_ONCE):
+        rows |= _unless_gone(stores, names[start : start + PARTITIONS_AT_ONCE], sampled_rows) or {}
+    return [replace(home, row_count=rows.get(home.location, home.row_count)) for home in residences]
+
+
+def _unless_gone(stores: Stores, names: list[str], query: Callable[[Connection, list[str]], T]) -> T | None:
+    """Query hot tables, retrying without those that another run has moved since they were listed.
+
+    Their units are found in the ledger, which is read later. One snapshot would not help, because PostgreSQL resolves
+    names against the latest catalog.
+    """
+    while names:
+        try:
+            with stores.hot.transaction("survey", names[0], read_only=True) as connection:
+                return query(connection, names)
+        except errors.NotFound:
+            with stores.hot.transaction("survey", names[0], read_only=True) as connection:
+                there = tables.existing(connection, names)
+            if len(there) == len(names):
+                raise
+            names = there
+    return None
+
+
+def _with_open_merge(residence: Residence, move: MoveRecord | None) -> Residence:
+    # An open merge has already sealed its late rows, but they count as late until it commits.
+    if move and move.state is not State.QUARANTINED and move.unit.generation > residence.unit.generation:
+        return replace(residence, late_count=max(residence.late_count, 1))
+    return residence
+
+
+def plan_dataset(
+    stores: Stores, dataset: Dataset, now: datetime, transitions: Collection[Transition] | None = None
+) -> Plan:
+    """Plan a dataset's moves at `now`, limited to `transitions` if any are given."""
+    residences, newest = survey(stores, dataset)
+    return plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins_of(stores, dataset, now))
+
+
+def pins_of(stores: Stores, dataset: Dataset, now: datetime) -> ActivePins:
+    """Read the dataset's placement pins that are in force at `now`."""
+    return collect(list_pins(stores.warm, dataset.name), stores.policies.placement, now)

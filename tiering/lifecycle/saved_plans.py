@@ -1,0 +1,434 @@
+"""Saved plans: make a plan with cost estimates, save it, read it back and apply exactly its moves.
+
+Making a plan is read-only. Applying is refused if the plan was edited, is too old or was made under another policy, or
+if one of its units has moved since. Applying it twice is harmless. The checksum is unkeyed: it detects edits and
+damaged files, not attackers, because anyone who can apply a plan can also run moves directly.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import os
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, fields, replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+from tiering import errors
+from tiering.lifecycle.documents import locations
+from tiering.lifecycle.documents.times import suggest_format
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.plan.estimates import MoveEstimate, MoveEstimator, MoveSample, PlanTotals, learn
+from tiering.lifecycle.plan.moves import plan_moves
+from tiering.lifecycle.plan.placement import ActivePins
+from tiering.lifecycle.planning.survey import dataset_named, pins_of, plan_dataset, survey
+from tiering.lifecycle.retention import unusual_expiry
+from tiering.lifecycle.schema.hot_table import find_unmovable
+from tiering.lifecycle.schema.row_obstacles import obstacles_of
+from tiering.model import Dataset, Form, Move, Plan, Reason, Receipt, Residence, State, Stay, Transition, Unit
+from tiering.model.text import plural
+from tiering.stores.ledger import survey as records
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.rows.catalog import moves_by_rows
+
+log = logging.getLogger(__name__)
+
+FORMAT = 1
+VALID_FOR = timedelta(hours=24)
+LEARN_FROM = 2000
+"""The number of recent finished moves that estimates are based on."""
+
+FINISHED = (State.COMMITTED, State.RECLAIMED)
+AGAIN = "Make a new plan: `tiering plan --out FILE`."
+
+Progress = Callable[[str, int, int], None]
+"""Called with (unit, done, total)."""
+
+
+@dataclass(frozen=True, slots=True)
+class SurveyedDataset:
+    """A dataset's state and plan at planning time."""
+
+    dataset: Dataset
+    residences: tuple[Residence, ...]
+    newest: datetime | None
+    pins: ActivePins
+    plan: Plan
+
+    @property
+    def moves(self) -> dict[datetime, Move]:
+        """The plan's moves, by the start of their unit."""
+        return {move.unit.begin: move for move in self.plan.moves}
+
+    @property
+    def stays(self) -> dict[datetime, Stay]:
+        """The units that do not move, by their start."""
+        return {stay.unit.begin: stay for stay in self.plan.stays}
+
+
+@dataclass(frozen=True, slots=True)
+class EstimatedPlans:
+    """The plans of several datasets at one instant, with their estimated cost.
+
+    Attributes:
+        surveyed: one entry per dataset.
+        estimates: one per move, in plan order.
+        position: the id of the ledger's last move when the plan was made.
+        survey_seconds: how long the survey took, for reports.
+    """
+
+    now: datetime
+    surveyed: tuple[SurveyedDataset, ...]
+    estimates: tuple[MoveEstimate, ...]
+    totals: PlanTotals
+    position: int
+    survey_seconds: float
+
+    @property
+    def plans(self) -> tuple[Plan, ...]:
+        """The datasets' plans."""
+        return tuple(entry.plan for entry in self.surveyed)
+
+
+@dataclass(frozen=True, slots=True)
+class AppliedPlan:
+    """The result of applying a plan.
+
+    Attributes:
+        done_before: the number of moves that an earlier apply or another run had already finished.
+        problems: error messages by unit. The other units were moved.
+    """
+
+    done_before: int
+    receipts: tuple[Receipt, ...] = ()
+    problems: Mapping[str, str] = field(default_factory=dict)
+
+
+def make(
+    stores: Stores, datasets: Iterable[Dataset], now: datetime, transitions: Collection[Transition] | None = None
+) -> EstimatedPlans:
+    """Plan the datasets at `now` and estimate every move. Read-only; warns if the stores have diverged."""
+    marks.warn_if_diverged(stores)
+    began = time.perf_counter()
+    with stores.warm.transaction("read", "ledger position", read_only=True) as connection:
+        # Read before the survey, so that a move recorded meanwhile counts as newer than the plan.
+        position = records.position(connection)
+        past = records.past_moves(connection, LEARN_FROM)
+    surveys = [(dataset, *survey(stores, dataset)) for dataset in datasets]
+    pins = [pins_of(stores, dataset, now) for dataset, _, _ in surveys]
+    took = time.perf_counter() - began
+    surveyed = []
+    for (dataset, residences, newest), pinned in zip(surveys, pins, strict=True):
+        plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pinned)
+        surveyed.append(SurveyedDataset(dataset, tuple(residences), newest, pinned, plan))
+    samples = (
+        MoveSample(p.dataset, Transition(p.transition), p.bytes_before, p.bytes_after, p.stage_seconds) for p in past
+    )
+    estimator = MoveEstimator(stores.policies.prices, learn(samples), stores.is_one_database)
+    estimates = tuple(estimate for entry in surveyed for estimate in _estimates(estimator, entry))
+    units = ((entry.dataset, home) for entry in surveyed for home in entry.residences)
+    return EstimatedPlans(now, tuple(surveyed), estimates, estimator.total(units, estimates), position, took)
+
+
+def _estimates(estimator: MoveEstimator, surveyed: SurveyedDataset) -> list[MoveEstimate]:
+    homes = {home.unit.begin: home for home in surveyed.residences}
+    reference = surveyed.plan.reference
+    return [estimator.estimate(surveyed.dataset, homes[m.unit.begin], m, reference) for m in surveyed.plan.moves]
+
+
+def notes_of(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
+    """Report a dataset's rows that belong to no unit. Read-only."""
+    count, text, advice = 0, "", ""
+    if dataset.parent:
+        return (Reason("child", f"its rows leave {dataset.table} with their parent rows in {dataset.parent.name}"),)
+    if dataset.form is Form.DOCUMENTS:
+        place = locations.hot(stores, dataset)
+        count = place.documents.undated(place.collection, place.time_field)
+        text = f"{plural(count, 'document')} without a date from year 1 to 9999 in {dataset.time_column}"
+        advice = suggest_format(stores, dataset) if count else ""
+    elif dataset.form is Form.TABLE:
+        with stores.hot.transaction("count", dataset.name, read_only=True) as connection:
+            count = records.undated_rows(connection, partitions.late_partition(connection, dataset), dataset)
+        text = f"{plural(count, 'row')} with a time outside the calendar (infinity, BC, year 9999 or later)"
+        text += " or without a time" if dataset.table else ""
+    text += "; such data never ages and stays hot" + (f". {advice.removesuffix('.')}" if advice else "")
+    undated = (Reason("undated", text),) if count else ()
+    return undated + unmovable_of(stores, dataset)
+
+
+def unmovable_of(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
+    """Report a dataset's partitions that can never move, or the obstacles of an ordinary table. Read-only."""
+    if dataset.form is not Form.TABLE:
+        return ()
+    with stores.hot.transaction("count", dataset.name, read_only=True) as connection:
+        if moves_by_rows(connection, dataset):
+            found = (one for one in obstacles_of(connection, dataset) if one.is_blocking)
+            return tuple(Reason("obstacle", f"no row moves: {one.cause}. {one.remedy}") for one in found)
+        return tuple(Reason("unbounded", f"{cause}. {remedy}") for cause, remedy in find_unmovable(connection, dataset))
+
+
+# --- the document -----------------------------------------------------------------------------------------------
+
+
+def to_document(made: EstimatedPlans, policy_version: str) -> dict[str, Any]:
+    """Convert a plan to a JSON object that includes the SHA-256 of its content."""
+    homes = {(o.dataset.name, h.unit.begin): h for o in made.surveyed for h in o.residences}
+    content = {
+        "kind": "tiering-plan",
+        "format": FORMAT,
+        "policy_version": policy_version,
+        "now": _text(made.now),
+        "valid_until": _text(made.now + VALID_FOR),
+        "datasets": [entry.dataset.name for entry in made.surveyed],
+        "ledger_position": made.position,
+        "totals": asdict(made.totals),
+        "moves": [_move_row(e, homes[e.move.unit.dataset, e.move.unit.begin]) for e in made.estimates],
+    }
+    return content | {"sha256": _digest(content)}
+
+
+def _move_row(estimate: MoveEstimate, home: Residence) -> dict[str, Any]:
+    move, unit = estimate.move, estimate.move.unit
+    estimated = {item.name: getattr(estimate, item.name) for item in fields(estimate) if item.name != "move"}
+    return {
+        "dataset": unit.dataset,
+        "begin": _text(unit.begin),
+        "end": _text(unit.end),
+        "generation": unit.generation,
+        "transition": str(move.transition),
+        "due_at": _text(move.due_at) if move.due_at else None,
+        "tier": str(home.tier),
+        "storage_class": str(home.storage_class),
+        "location": home.location,
+        "source_generation": home.unit.generation,
+        "row_count": move.row_count,
+        "size_bytes": home.size_bytes,
+        "late_count": home.late_count,
+        "open_at": str(home.move_state) if home.move_state else None,
+        "estimate": estimated,
+    }
+
+
+def _text(instant: datetime) -> str:
+    return instant.astimezone(UTC).isoformat()
+
+
+def _digest(content: Mapping[str, Any]) -> str:
+    plain = json.dumps(content, sort_keys=True, separators=(",", ":"), ensure_ascii=True)
+    return hashlib.sha256(plain.encode()).hexdigest()
+
+
+def write(document: Mapping[str, Any], path: Path) -> None:
+    """Save a plan to a file that only its owner can read. An existing file is replaced atomically.
+
+    Raises:
+        PermanentError: the file cannot be written.
+    """
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
+            json.dump(document, file, indent=1)
+            file.write("\n")
+        os.replace(temporary, path)
+    except OSError as exc:
+        raise errors.PermanentError("write plan", str(path), exc.strerror or "failed", "Choose another path.") from exc
+
+
+def read(path: Path) -> dict[str, Any]:
+    """Read a saved plan and verify its checksum.
+
+    Raises:
+        PermanentError: the file is not a plan, has another format version, or was altered.
+    """
+    try:
+        document = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError) as exc:
+        cause = (exc.strerror or "unreadable") if isinstance(exc, OSError) else "not a JSON document"
+        raise errors.PermanentError("read plan", str(path), cause, AGAIN) from exc
+    if not isinstance(document, dict) or document.get("kind") != "tiering-plan":
+        raise errors.PermanentError("read plan", str(path), "not a plan saved by `tiering plan --out`", AGAIN)
+    if document.get("format") != FORMAT:
+        raise errors.PermanentError("read plan", str(path), f"format {document.get('format')}, not {FORMAT}", AGAIN)
+    content = {key: value for key, value in document.items() if key != "sha256"}
+    if document.get("sha256") != _digest(content):
+        raise errors.PermanentError("apply plan", str(path), "it was altered after it was saved", AGAIN)
+    return document
+
+
+# --- applying ---------------------------------------------------------------------------------------------------
+
+
+def apply(
+    stores: Stores, document: Mapping[str, Any], now: datetime, owner: str, progress: Progress | None = None
+) -> AppliedPlan:
+    """Run exactly the moves of a saved plan, skipping those that are already finished.
+
+    Raises:
+        PermanentError: the plan is stale (too old, another policy, or a unit has moved). Nothing was changed.
+        NotFound: a dataset is no longer in the policy file.
+    """
+    rows: list[dict[str, Any]] = document["moves"]
+    open_rows = _unfinished(stores, rows, document["ledger_position"])
+    done_before = len(rows) - len(open_rows)
+    if open_rows:
+        _require_fresh(stores, document, open_rows, now)
+    problems: dict[str, str] = {}
+    receipts = _run(stores, _begin(stores, open_rows, now, problems), now, owner, problems, progress)
+    receipts += _run(stores, _begin_exports(stores, rows, now), now, owner, problems, progress)
+    return AppliedPlan(done_before, tuple(receipts), problems)
+
+
+def _begin_exports(stores: Stores, rows: Sequence[dict[str, Any]], now: datetime) -> list[tuple[Move, int]]:
+    """Record the second move of the plan's units that go from the hot tier to the lake."""
+    begun: list[tuple[Move, int]] = []
+    for name, own in _by_dataset([row for row in rows if row["transition"] == Transition.HOT_TO_WARM]).items():
+        if (dataset := stores.policies.dataset(name)) and dataset.policy.skips_warm:
+            units, plan = set(map(_unit, own)), plan_dataset(stores, dataset, now, [Transition.WARM_TO_COLD])
+            plan = replace(plan, moves=tuple(move for move in plan.moves if move.unit in units))
+            begun += zip(plan.moves, stores.ledger.open_moves(plan, stores.policies.version), strict=True)
+    return begun
+
+
+def _run(
+    stores: Stores,
+    begun: Sequence[tuple[Move, int]],
+    now: datetime,
+    owner: str,
+    problems: dict[str, str],
+    progress: Progress | None,
+) -> list[Receipt]:
+    from tiering.lifecycle.api import run_in_groups  # a slow import, which making a plan must not pay for
+
+    receipts: list[Receipt] = []
+    moves, ids = [move for move, _ in begun], [move_id for _, move_id in begun]
+    for number, (move, result) in enumerate(zip(moves, run_in_groups(stores, moves, ids, now, owner), strict=True), 1):
+        if isinstance(result, errors.TieringError):
+            problems[str(move.unit)] = str(result)
+        else:
+            receipts.append(result)
+        if progress:
+            progress(move.unit.name, number, len(begun))
+    return receipts
+
+
+def _by_dataset(rows: Sequence[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
+    grouped: dict[str, list[dict[str, Any]]] = {}
+    for row in rows:
+        grouped.setdefault(row["dataset"], []).append(row)
+    return grouped
+
+
+def _unfinished(stores: Stores, rows: Sequence[dict[str, Any]], position: int) -> list[dict[str, Any]]:
+    """Drop the moves that any run has finished since the plan was made."""
+    done: set[tuple[str, str]] = set()
+    with stores.warm.transaction("read", "moves of a plan", read_only=True) as connection:
+        for dataset, own in _by_dataset(rows).items():
+            moves = records.moves_of(connection, dataset, [_instant(row["begin"]) for row in own])
+            history: dict[datetime, list[tuple[Any, ...]]] = {}
+            for move_id, begin, *rest in moves:
+                history.setdefault(begin, []).append((move_id, *rest))
+            for row in own:
+                if _is_done(row, history.get(_instant(row["begin"]), []), position):
+                    done.add((dataset, row["begin"]))
+    return [row for row in rows if (row["dataset"], row["begin"]) not in done]
+
+
+def _is_done(row: Mapping[str, Any], history: Sequence[tuple[Any, ...]], position: int) -> bool:
+    newer = [entry for entry in history if entry[0] > position]
+    older = [entry for entry in history if entry[0] <= position]
+    # A move that was open when the plan was made is the last one at or before the plan's position.
+    mine = newer + (older[-1:] if row["open_at"] else [])
+    wanted = (row["generation"], row["transition"])
+    return any((generation, step) == wanted and state in FINISHED for _, generation, step, state in mine)
+
+
+def _require_fresh(stores: Stores, document: Mapping[str, Any], rows: Sequence[dict[str, Any]], now: datetime) -> None:
+    """Raise PermanentError, listing the changes, if the plan is stale."""
+    made_at = _instant(document["now"])
+    if document["policy_version"] != stores.policies.version:
+        cause = f"the policy file has changed: version {stores.policies.version}, not {document['policy_version']}"
+        raise _stale(document, cause)
+    if now < made_at:
+        raise _stale(document, f"it is for {made_at:%Y-%m-%d %H:%M}Z, which is after {now:%Y-%m-%d %H:%M}Z")
+    if now - made_at > VALID_FOR:
+        cause = f"it was made for {made_at:%Y-%m-%d %H:%M}Z and is more than {VALID_FOR // timedelta(hours=1)} h old"
+        raise _stale(document, cause)
+    changes = [change for name, own in sorted(_by_dataset(rows).items()) for change in _changes(stores, name, own, now)]
+    if changes:
+        more = f"; and {len(changes) - 10} more" if len(changes) > 10 else ""
+        raise _stale(document, f"{len(changes)} of its units changed: {'; '.join(changes[:10])}{more}")
+
+
+def _stale(document: Mapping[str, Any], cause: str) -> errors.PermanentError:
+    return errors.PermanentError("apply plan", document["sha256"][:12], f"{cause}; nothing was changed", AGAIN)
+
+
+def _changes(stores: Stores, name: str, rows: Sequence[dict[str, Any]], now: datetime) -> list[str]:
+    dataset = dataset_named(stores, name)
+    residences, newest = survey(stores, dataset)
+    plan = plan_moves(dataset, residences, newest, now, pins=pins_of(stores, dataset, now))
+    homes = {home.unit.begin: home for home in residences}
+    verdicts: dict[datetime, Move | Stay] = {move.unit.begin: move for move in plan.moves}
+    verdicts |= {stay.unit.begin: stay for stay in plan.stays}
+    changes = (_change(row, homes.get(_instant(row["begin"])), verdicts.get(_instant(row["begin"]))) for row in rows)
+    return [change for change in changes if change]
+
+
+def _change(row: Mapping[str, Any], home: Residence | None, verdict: Move | Stay | None) -> str:
+    """Describe how a unit has changed since the plan was made. Return an empty string if it has not."""
+    unit = _unit(row)
+    if home is None or verdict is None:
+        return f"{unit.name} no longer has rows"
+    compared = {
+        "tier": (row["tier"], str(home.tier)),
+        "generation": (row["source_generation"], home.unit.generation),
+        "storage class": (row["storage_class"], str(home.storage_class)),
+        "end": (row["end"], _text(home.unit.end)),
+    }
+    for label, (before, after) in compared.items():
+        if before != after:
+            return f"{unit.name}: {label} changed from {before} to {after}"
+    if isinstance(verdict, Stay):
+        return f"{unit.name}: {row['transition']} is not due, {verdict.reasons[0].code}: {verdict.reasons[0].text}"
+    if (verdict.transition, verdict.unit) != (row["transition"], unit):
+        return f"{unit.name}: {verdict.transition} of generation {verdict.unit.generation} comes first"
+    return ""
+
+
+def _begin(
+    stores: Stores, rows: Sequence[dict[str, Any]], now: datetime, problems: dict[str, str]
+) -> list[tuple[Move, int]]:
+    """Record the moves. A unit for which another run has started a different move is added to `problems`."""
+    begun: list[tuple[Move, int]] = []
+    for name, own in _by_dataset(rows).items():
+        moves = tuple(_move(row) for row in own)
+        plan = Plan(name, now, None, moves, ())
+        ids = stores.ledger.open_moves(plan, stores.policies.version)
+        unusual_expiry.review(stores, plan)
+        if warning := unusual_expiry.warning(stores, ids):
+            log.warning("%s", warning)
+        for move, move_id in zip(moves, ids, strict=True):
+            record = stores.ledger.move(move_id)
+            if (record.transition, record.unit.generation) == (move.transition, move.unit.generation):
+                begun.append((move, move_id))
+            else:
+                problems[str(move.unit)] = f"another run started {record} meanwhile; the unit was skipped"
+    return begun
+
+
+def _move(row: Mapping[str, Any]) -> Move:
+    due_at = _instant(row["due_at"]) if row["due_at"] else None
+    return Move(_unit(row), Transition(row["transition"]), row["row_count"], row["size_bytes"], due_at)
+
+
+def _unit(row: Mapping[str, Any]) -> Unit:
+    return Unit(row["dataset"], _instant(row["begin"]), _instant(row["end"]), row["generation"])
+
+
+def _instant(text: str) -> datetime:
+    return datetime.fromisoformat(text).astimezone(UTC)

@@ -1,0 +1,106 @@
+"""What only `tiering install` creates: the hot tables that have a script, and the buckets."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from tiering import errors
+from tiering.lifecycle.schema.hot_table import describe_missing
+from tiering.model import Dataset, Form, Policies, Tier
+from tiering.model.text import plural
+from tiering.schemas import read_schema
+from tiering.stores.mongo.errors import no_url
+from tiering.stores.opening import Stores
+from tiering.stores.owner.plan import FILES
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import execute, lock_name
+
+log = logging.getLogger(__name__)
+
+
+def require_sources(stores: Stores, datasets: Sequence[Dataset]) -> None:
+    """Check that each dataset has a hot table, a script that creates it, or a MongoDB server. Changes nothing.
+
+    Raises:
+        PolicyError: a script is unreadable.
+        SettingsError: there are datasets of documents, and no MongoDB server.
+        NotFound: a hot table is missing; the hint has the statement to start from.
+    """
+    scripted = {one.name for one in stores.policies.datasets if read_schema(stores.policies, one)}
+    if not stores.hot_documents.is_named and (names := [one.name for one in datasets if one.form is Form.DOCUMENTS]):
+        raise no_url(", ".join(names))
+    own = [one for one in datasets if one.form is Form.TABLE and one.name not in scripted]
+    with stores.hot.transaction("inspect", "hot tables", read_only=True) as connection:
+        if missing := [one for one in own if not partitions.exists(connection, partitions.hot_parent(one))]:
+            subject = ", ".join(partitions.hot_parent(one) for one in missing)
+            raise errors.NotFound("install", subject, "no such table", describe_missing(connection, missing))
+
+
+def require_own_stores(stores: Stores) -> None:
+    """Check that the database owns the reachable stores that the policy uses, and claim those without an owner.
+
+    Raises:
+        NotOwner: the database is a copy, or a store belongs to another installation.
+    """
+    has_files = any(dataset.form is Form.FILES for dataset in stores.policies.datasets)
+    stores.ownership.require("install", [name for name in stores.ownership.holders if has_files or name != FILES])
+
+
+def create_hot_tables(stores: Stores) -> None:
+    """Run the script of each dataset whose hot table does not exist, all in one transaction.
+
+    Raises:
+        SchemaMismatch: a script does not create its table.
+    """
+    scripts = [(one, read_schema(stores.policies, one)) for one in stores.policies.datasets]
+    subject = ", ".join(dict.fromkeys(one.schema for one, _ in scripts if one.schema)) or "application tables"
+    with stores.hot.transaction("install", subject) as connection:
+        lock_name(connection, "tiering.install")
+        for dataset, script in scripts:
+            table = partitions.hot_parent(dataset)
+            if not script or partitions.exists(connection, table):
+                continue
+            execute(connection, script)
+            if not partitions.exists(connection, table):
+                hint = f"Write the table's name with its schema: CREATE TABLE {table} …"
+                raise errors.SchemaMismatch("install", dataset.schema, f"it does not create {table}", hint)
+
+
+def locked_datasets(policies: Policies) -> list[str]:
+    """List the datasets that need Object Lock on the lake's bucket."""
+    return [one.name for one in policies.datasets if one.lock and one.state == "moves" and one.form is not Form.FILES]
+
+
+def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
+    """Create the lake's bucket and the files bucket if they are missing. A failure is only logged.
+
+    Both are versioned, and the lake's has Object Lock if a dataset needs it. An existing one gets it only with
+    `enables_lock`, because that cannot be undone; a failure to enable it is raised.
+
+    A bucket that the ledger has units in is lost, not new. An empty one in its place would hide that.
+    """
+    locked = locked_datasets(stores.policies)
+    for bucket, is_lake in ((stores.objects, True), (stores.files, False)):
+        try:
+            exists, is_versioned, _ = bucket.describe_bucket()
+            if not exists and (count := _count_units(stores, is_lake)):
+                text = plural(count, "unit")
+                log.warning("bucket %s is missing, but has %s in the ledger: restore it", bucket.bucket, text)
+            elif not exists or not (is_lake or is_versioned):
+                bucket.ensure_bucket(versioned=True, lockable=is_lake and bool(locked))
+            elif is_lake and locked and not enables_lock and not bucket.is_lockable():
+                text = "bucket %s has no Object Lock, which %s needs: run `tiering install --enable-object-lock`"
+                log.warning(text, bucket.bucket, ", ".join(locked))
+        except errors.TieringError as exc:  # the hot and warm tiers work without it
+            log.warning("bucket %s was not checked or created: %s", bucket.bucket, exc)
+            if isinstance(exc, errors.TransientError):
+                break
+    if enables_lock and not stores.objects.is_lockable():
+        stores.objects.enable_object_lock()
+
+
+def _count_units(stores: Stores, in_lake: bool) -> int:
+    datasets = [one for one in stores.policies.datasets if (one.form is Form.FILES) != in_lake]
+    records = (record for one in datasets for record in stores.ledger.units(one.name, fingerprints=False))
+    return sum(record.tier is Tier.COLD or not in_lake for record in records)

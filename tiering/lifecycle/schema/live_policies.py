@@ -1,0 +1,118 @@
+"""Row-level security in the live views: the hot table's policies as a condition on the rows of every tier.
+
+A view reads with its owner's privileges, and compressed units have no rows to which PostgreSQL could apply a policy. So
+the view contains the policies, and checks for each query that they are still the hot table's (decision 42).
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Column, Dataset
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import execute, execute_format, fetch, identifier, names
+from tiering.stores.postgres.row_security import RowSecurity, RowSecurityPolicy
+from tiering.stores.postgres.rows.children import hot_relation
+
+
+@dataclass(slots=True)
+class ViewFunctions:
+    """The functions that one view calls to read with its reader's privileges. Each is named after its definition."""
+
+    connection: Connection
+    dataset: Dataset
+    definitions: dict[str, sql.Composable] = field(default_factory=dict)
+
+    def add(self, definition: sql.Composable) -> sql.Identifier:
+        """Return the name for a function, given the part of CREATE FUNCTION that follows the name."""
+        digest = hashlib.sha256(definition.as_string(self.connection).encode()).hexdigest()[:8]
+        name = f"live.{self.dataset.name}_rls_{digest}"
+        self.definitions[name] = definition
+        return identifier(name)
+
+    def create(self) -> None:
+        """Create the functions that were added."""
+        for name, definition in self.definitions.items():
+            execute_format(self.connection, "CREATE OR REPLACE FUNCTION {} {}", name, definition)
+            execute_format(self.connection, "GRANT EXECUTE ON FUNCTION {} TO PUBLIC", name)
+
+    def drop_others(self) -> None:
+        """Drop the functions of the view's earlier definitions."""
+        listing = "SELECT 'live.' || proname FROM pg_proc WHERE pronamespace = 'live'::regnamespace AND proname ~ %s"
+        for (name,) in fetch(self.connection, listing, (f"^{self.dataset.name}_rls_[0-9a-f]{{8}}$",)):
+            if name not in self.definitions:
+                execute(self.connection, sql.SQL("DROP FUNCTION {}").format(identifier(name)))
+
+
+def listed_types(columns: Sequence[Column]) -> sql.Composed:
+    """Return the column list of a function's RETURNS TABLE."""
+    return sql.SQL(", ").join(sql.SQL("{} {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type)) for c in columns)
+
+
+def hot_rows(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
+    """Return the SELECT of the hot table. It may call a function, which the planner inlines.
+
+    The function runs as the reader, which is necessary if policies limit the view's owner. And it has no dependencies,
+    whereas a view of the owner's table would make their DROP COLUMN and ALTER COLUMN … TYPE fail.
+    """
+    listed = names([column.name for column in columns])
+    select = sql.SQL("SELECT {} FROM {}").format(listed, hot_relation(helpers.connection, helpers.dataset))
+    if not security.binds_owner and not helpers.dataset.table:
+        return select
+    body = sql.Literal(select.as_string(helpers.connection))
+    definition = sql.SQL("() RETURNS TABLE ({}) LANGUAGE sql STABLE PARALLEL SAFE AS {}")
+    return sql.SQL("SELECT * FROM {}()").format(helpers.add(definition.format(listed_types(columns), body)))
+
+
+def visible(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
+    """Return the condition for the rows that the current role may see, in a relation named like the hot table."""
+    table = sql.SQL("{}::regclass").format(sql.Literal(partitions.regclass(partitions.hot_parent(helpers.dataset))))
+    is_current = sql.SQL("live.check_policies({}, {}) IS NOT NULL").format(table, sql.Literal(security.digest))
+    if not security.is_enabled:
+        return is_current
+    permissive = [_passes(helpers, p, columns) for p in security.policies if p.is_permissive]
+    restrictive = [_passes(helpers, p, columns) for p in security.policies if not p.is_permissive]
+    allowed = sql.SQL("({})").format(sql.SQL(" OR ").join(permissive or [sql.SQL("false")]))
+    return sql.SQL("{} AND CASE WHEN (SELECT row_security_active({})) THEN {} ELSE true END").format(
+        is_current, table, sql.SQL(" AND ").join([allowed, *restrictive])
+    )
+
+
+def _passes(helpers: ViewFunctions, policy: RowSecurityPolicy, columns: Sequence[Column]) -> sql.Composable:
+    condition: sql.Composable = sql.SQL(f"({policy.condition})")  # written by the server itself
+    if policy.reads_tables:
+        used = [c for c in columns if policy.columns is None or c.name in policy.columns]
+        types = sql.SQL(", ").join(sql.SQL(c.pg_type) for c in used)
+        row = sql.SQL(", ").join(sql.SQL(f"${n} AS {{}}").format(sql.Identifier(c.name)) for n, c in enumerate(used, 1))
+        definition = sql.SQL("({}) RETURNS boolean STABLE PARALLEL RESTRICTED RETURN (SELECT {} FROM (SELECT {}) {})")
+        name = helpers.add(
+            definition.format(types, condition, row, sql.Identifier(helpers.dataset.hot_table.partition(".")[2]))
+        )
+        condition = sql.SQL("{}({})").format(name, sql.SQL(", ").join(sql.Identifier(c.name) for c in used))
+    if not policy.roles:
+        return condition
+    applies = sql.SQL(" OR ").join(sql.SQL("pg_has_role({}, 'USAGE')").format(sql.Literal(r)) for r in policy.roles)
+    otherwise = sql.Literal(not policy.is_permissive)
+    return sql.SQL("CASE WHEN (SELECT {}) THEN {} ELSE {} END").format(applies, condition, otherwise)
+
+
+def unlimited_only(dataset: str, security: RowSecurity) -> sql.Composable:
+    """Return the condition for a separate warm database: an error for the roles that policies would limit."""
+    if not security.is_enabled:
+        return sql.SQL("true")
+    return sql.SQL(
+        """CASE WHEN (SELECT rolsuper OR rolbypassrls OR ({} AND pg_has_role(relowner, 'USAGE'))
+                      FROM pg_catalog.pg_roles, pg_catalog.pg_class c WHERE rolname = current_user
+                        AND c.oid = {}::regclass)
+                THEN true ELSE live.deny({}, {}) END"""
+    ).format(
+        sql.Literal(not security.is_forced),
+        sql.Literal(partitions.regclass(partitions.warm_parent(dataset))),
+        sql.Literal(f"the row-level security of hot.{dataset} cannot be applied in the warm database"),
+        sql.Literal("Use a role with BYPASSRLS, or keep both tiers in one database."),
+    )

@@ -1,0 +1,214 @@
+"""Find the rows outside the hot table that have the keys of some given rows, so that a write can be compared with them.
+
+Units are streamed one at a time through a temporary table of the hot database, so memory does not grow with them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from datetime import datetime
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle.lake import lake_file, readable
+from tiering.lifecycle.move_context import retrying
+from tiering.lifecycle.plan.grid import Bounds, UnitGrid
+from tiering.lifecycle.schema.columns import aligner, read_layout, warm_columns
+from tiering.model import Column, Dataset, Kind, Tier
+from tiering.stores.arrow.times import times_of
+from tiering.stores.arrow.types import columns_in
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.survey import homes
+from tiering.stores.opening import Stores
+from tiering.stores.parquet import file as parquet
+from tiering.stores.postgres import copy as pgcopy
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import execute_format, fetch, identifier, mapped, names
+from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.rows.catalog import moves_by_rows
+from tiering.stores.postgres.times import as_time
+from tiering.stores.warm.rehydrate import list_copies
+
+VALUES_MAX = 1000
+"""Rows are filtered by a key column before they are copied, if the given rows have at most this many values in it."""
+
+_UNIT = "pg_temp.tiering_unit_rows"
+
+
+def hold_units(connection: Connection, dataset: Dataset) -> None:
+    """Keep rows from leaving the hot table, or its late partition, until the transaction ends."""
+    for table in partitions.existing(
+        connection, [partitions.hot_parent(dataset), partitions.sealed_parent(dataset.name)]
+    ):
+        execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", table)
+        if table != dataset.hot_table and moves_by_rows(connection, dataset):  # each batch locks it as a writer
+            execute_format(connection, "LOCK TABLE ONLY {} IN SHARE MODE", table)
+
+
+def same_key(dataset: Dataset, one: str, other: str) -> sql.Composed:
+    """Return the condition that the rows of two aliases have the same key."""
+    return sql.SQL(" AND ").join(
+        sql.SQL("{} = {}").format(sql.Identifier(one, name), sql.Identifier(other, name)) for name in dataset.key
+    )
+
+
+def find_stored(
+    stores: Stores, connection: Connection, dataset: Dataset, given: str, found: str, now: datetime | None
+) -> list[UnitRecord]:
+    """Create the temporary table `found` with the sealed, warm and cold rows whose keys are in the table `given`.
+
+    It has the hot table's columns, and lasts until the end of the transaction. A row in the hot table takes
+    precedence over one in `found`. Units in deep archive need `now`; without it they are left out and returned.
+
+    Raises:
+        InDeepArchive: a unit must be restored first; the restore has been requested.
+    """
+    hold_units(connection, dataset)
+    layout, sealed = read_layout(stores, dataset), partitions.sealed_parent(dataset.name)
+    create = "CREATE TEMP TABLE {} ON COMMIT DROP AS TABLE {} WITH NO DATA"
+    execute_format(connection, create, found, partitions.hot_parent(dataset))
+    live = {column.field_id for column in layout.require_compatible()}
+    columns = tuple(column for column in layout.stored if column.field_id in live)
+
+    def keep(relation: sql.Composable) -> None:
+        execute_format(
+            connection,
+            """INSERT INTO {0} ({1}) SELECT {1} FROM (SELECT * FROM {2}) s
+               WHERE EXISTS (SELECT FROM {3} g WHERE {4}) AND NOT EXISTS (SELECT FROM {0} f WHERE {5})""",
+            found, names([c.name for c in columns]), relation, given,
+            same_key(dataset, "g", "s"), same_key(dataset, "f", "s"),
+        )  # fmt: skip
+
+    execute_format(connection, "CREATE INDEX ON {} ({})", found, names(dataset.key))
+    if partitions.partitions(connection, dataset, sealed):
+        keep(aligner(connection, sealed, columns)(identifier(sealed)))
+    records = _homes(stores, dataset)
+    ranges = _ranges(connection, dataset, given, UnitGrid.of(dataset.unit, records))
+    wanted = [records[bounds] for bounds in ranges if bounds in records]
+    left_out = [] if now else [record for record in wanted if readable.is_out_of_lake(record)]
+    wanted = [record for record in wanted if record not in left_out]
+    if now:
+        readable.require_all_readable(stores, [r for r in wanted if r.tier is Tier.COLD], now)
+    values = _key_values(connection, dataset, given, columns)
+    for record in wanted:
+        bounds = record.unit.begin, record.unit.end
+        _copy_unit(stores, connection, dataset, record, columns, _filter(dataset, ranges[bounds], values))
+        keep(identifier(_UNIT))
+    execute_format(connection, "ANALYZE {}", found)
+    return left_out
+
+
+def copy_rows(stores: Stores, connection: Connection, dataset: Dataset, record: UnitRecord, now: datetime) -> str:
+    """Copy all rows of a warm or cold unit to a temporary table, and return its name."""
+    layout = read_layout(stores, dataset)
+    readable.require_all_readable(stores, [record] if record.tier is Tier.COLD else [], now)
+    _copy_unit(stores, connection, dataset, record, layout.stored[: len(layout.live)], lambda batch: batch)
+    return _UNIT
+
+
+def _homes(stores: Stores, dataset: Dataset, begin: datetime | None = None) -> dict[Bounds, UnitRecord]:
+    """Return where the units' rows are, from `begin` on. A read copy stands for its cold unit."""
+    with stores.warm.transaction("list units of", dataset.name, read_only=True) as connection:
+        copies = {copy.unit: copy.as_warm for copy in list_copies(connection, dataset.name)}
+        records = homes(connection, dataset.name, (begin, None))
+    return {(r.unit.begin, r.unit.end): copies.get(r.unit, r) for r in records if r.tier is not Tier.EXPIRED}
+
+
+def _ranges(connection: Connection, dataset: Dataset, given: str, grid: UnitGrid) -> dict[Bounds, Bounds]:
+    """Return the first and the last time of the given rows in each unit."""
+    time = sql.Identifier(dataset.time_column)
+    select = sql.SQL("SELECT min({0}), max({0}) FROM {1} WHERE {2} GROUP BY {3} ORDER BY 1").format(
+        as_time(dataset, time),
+        identifier(given),
+        partitions.is_dated(dataset),
+        partitions.period_of(time, dataset, grid.odd_edges),
+    )
+    ranges: dict[Bounds, Bounds] = {}
+    for first, last in fetch(connection, select):
+        bounds = grid.unit_at(first)
+        ranges[bounds] = ranges.get(bounds, (first, last))[0], last
+    return ranges
+
+
+def _key_values(
+    connection: Connection, dataset: Dataset, given: str, columns: Iterable[Column]
+) -> dict[str, list[str]]:
+    """Return the values of those text columns of the key that have few, and that are compared byte by byte."""
+    inexact = fetch(
+        connection,
+        """SELECT attname FROM pg_attribute JOIN pg_collation c ON c.oid = attcollation
+           WHERE attrelid = %s::regclass AND NOT collisdeterministic""",
+        (regclass(partitions.hot_parent(dataset)),),
+    )
+    values = {}
+    for name in (c.name for c in columns if c.name in dataset.key and c.kind is Kind.TEXT and (c.name,) not in inexact):
+        select = sql.SQL("SELECT DISTINCT {} FROM {} LIMIT {}")
+        rows = fetch(connection, select.format(sql.Identifier(name), identifier(given), sql.Literal(VALUES_MAX + 1)))
+        if len(rows) <= VALUES_MAX:
+            values[name] = [value for (value,) in rows]
+    return values
+
+
+def _filter(dataset: Dataset, times: Bounds, values: Mapping[str, list[str]]) -> Callable[[Any], Any]:
+    """Return a function that drops the rows of a batch which cannot have one of the given keys."""
+
+    def of_interest(batch: pa.RecordBatch) -> pa.RecordBatch:
+        at = times_of(batch, dataset)
+        first, last = (pa.scalar(time, at.type) for time in times)
+        mask = pc.and_(pc.greater_equal(at, first), pc.less_equal(at, last))
+        for name, allowed in values.items():
+            mask = pc.and_(mask, pc.is_in(batch.column(name), pa.array(allowed, pa.string())))
+        return batch.filter(mask)
+
+    return of_interest
+
+
+def _copy_unit(
+    stores: Stores,
+    connection: Connection,
+    dataset: Dataset,
+    record: UnitRecord,
+    columns: tuple[Column, ...],
+    narrow: Callable[[Any], Any],
+) -> None:
+    """Fill the table of one unit's rows. If the unit has moved since it was listed, read it at its new location."""
+    _empty_unit_table(connection, columns)
+    for attempt in retrying(errors.NotFound, attempts=4, pause=0.05):
+        with attempt:
+            home: UnitRecord | None = record
+            if attempt.retry_state.attempt_number > 1:
+                home = _homes(stores, dataset, record.unit.begin).get((record.unit.begin, record.unit.end))
+            for known, batches in _read(stores, dataset, home, columns) if home else ():
+                pgcopy.write_rows(connection, identifier(_UNIT), known, map(narrow, batches))
+
+
+def _empty_unit_table(connection: Connection, columns: Sequence[Column]) -> None:
+    definition = sql.SQL(", ").join(
+        sql.SQL("{} {} DEFAULT {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type), sql.Literal(c.initial_default))
+        for c in columns
+    )
+    execute_format(connection, "CREATE TEMP TABLE IF NOT EXISTS {} ({}) ON COMMIT DROP", _UNIT, definition)
+    execute_format(connection, "TRUNCATE {}", _UNIT)
+
+
+def _read(
+    stores: Stores, dataset: Dataset, home: UnitRecord, columns: tuple[Column, ...]
+) -> Iterator[tuple[tuple[Column, ...], Iterator[pa.RecordBatch]]]:
+    """Yield once: the columns that a unit's copy has, and its rows. NotFound is raised before that, if at all."""
+    if home.tier is Tier.COLD:
+        with lake_file.fetched(stores, home) as file:
+            known = columns_in(file, columns)
+            yield known, parquet.read_parquet_batches(file, known)
+        return
+    with closing(stores.warm.connect(f"read {home.unit}")) as reading, mapped("read", str(home.unit)):
+        parent = partitions.warm_parent(dataset.name)
+        execute_format(reading, "LOCK TABLE ONLY {}, {} IN ACCESS SHARE MODE", parent, home.location)
+        described = warm_columns(reading, dataset.name)
+        relation = aligner(reading, parent, columns)(stores.warm_tables.relation(reading, dataset, home, described))
+        yield columns, pgcopy.read_batches(reading, relation, columns)

@@ -1,0 +1,218 @@
+"""What `tiering undo` calls: list what can be undone, compare it with the policy, and undo it with undo.py."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from tiering import errors
+from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle import install
+from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.plan.moves import plan_moves
+from tiering.lifecycle.plan.placement import ActivePins
+from tiering.lifecycle.plan.undo import UndoPlan, plan_undo
+from tiering.lifecycle.planning.survey import pins_of, survey
+from tiering.lifecycle.undo.undo_unit import return_unit
+from tiering.model import Dataset, Residence, Tier, Transition, Unit
+from tiering.policy.spans import add, subtract
+from tiering.stores.ledger import trash
+from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord
+from tiering.stores.ledger.survey import moves_of
+from tiering.stores.ledger.units import audit
+from tiering.stores.opening import Stores
+
+
+@dataclass(frozen=True, slots=True)
+class UndoableMove:
+    """A move that can be undone, or that was.
+
+    Attributes:
+        move_id: the unit's latest move.
+        returns_to: the unit's tier afterwards.
+        row_count: of the move or, once it is undone, of the copy that has returned.
+        late_count: the rows that were given back to the hot tier.
+        until: when the sweep may destroy a copy that is needed; None while the unit is held.
+        refusal: why it is not undone, and what to do.
+        warning: what the policy will do at its next run.
+        delete: the number of the delete that the move is part of.
+    """
+
+    unit: str
+    begin: datetime
+    move_id: int
+    transition: Transition
+    moved_at: datetime
+    tier: Tier
+    returns_to: Tier
+    row_count: int
+    until: datetime | None
+    late_count: int = 0
+    refusal: str = ""
+    warning: str = ""
+    delete: int | None = None
+
+
+def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None) -> list[UndoableMove]:
+    """List the units of a dataset, or the one that starts at `begin`, whose last move can be undone. Read-only."""
+    require_definition(stores, dataset)
+    trash: dict[datetime, list[TrashRecord]] = defaultdict(list)
+    for item in stores.ledger.trash(dataset.name):
+        if item.move_id and begin in (None, item.begin):
+            trash[item.begin].append(item)
+    if not trash:
+        return []
+    with stores.warm.transaction("list moves of", dataset.name, read_only=True) as connection:
+        move_ids = [row[0] for row in moves_of(connection, dataset.name, list(trash))]
+    moves: dict[datetime, list[MoveRecord]] = defaultdict(list)
+    for move in stores.ledger.moves_of(move_ids):
+        moves[move.unit.begin].append(move)
+    records = [r for r in stores.ledger.units(dataset.name, fingerprints=False) if r.unit.begin in trash]
+    ways = [way for r in records if (way := plan_undo(dataset.form, r, moves[r.unit.begin], trash[r.unit.begin]))]
+    if not ways:
+        return []
+    homes, newest = survey(stores, dataset)
+    held, pins = {home.unit.begin for home in homes if home.hold}, pins_of(stores, dataset, now)
+    policy = _PlannerInputs(dataset, now, newest, pins)
+    return [_describe(stores, policy, way, way.present.unit.begin in held) for way in ways]
+
+
+@dataclass(frozen=True, slots=True)
+class _PlannerInputs:
+    """What the planner needs in order to say what it will do with a unit."""
+
+    dataset: Dataset
+    now: datetime
+    newest: datetime | None
+    pins: ActivePins
+
+    def expires(self, unit: Unit) -> bool:
+        retention = self.dataset.policy.retention
+        return bool(retention and self.newest and unit.end <= subtract(min(self.now, self.newest), retention))
+
+    def repeats(self, way: UndoPlan) -> bool:
+        transition = way.move.transition
+        is_merge, is_compressed = transition is Transition.MERGE, transition is not Transition.COMPRESS
+        home = Residence(way.present.unit, way.tier, "", is_compressed, late_count=int(is_merge), hold="not expired")
+        dataset = replace(self.dataset, wait_for_backup=False)
+        return bool(plan_moves(dataset, [home], self.newest, self.now, [transition], self.pins).moves)
+
+
+def _describe(stores: Stores, policy: _PlannerInputs, way: UndoPlan, is_held: bool) -> UndoableMove:
+    unit, move = way.present.unit, way.move
+    ends = (add(item.trashed_at, stores.policies.undo_window) for item in way.items)
+    until = min(max(end, item.keep_until or end) for end, item in zip(ends, way.items, strict=True))
+    refusal = warning = ""
+    if move.transition is Transition.EXPIRE and policy.expires(unit):
+        if is_held:
+            warning = "the policy expires it again once the hold is lifted"
+        else:
+            refusal = (
+                f"its retention of {policy.dataset.policy.retention} is over, so the next run would expire it again; "
+                "extend `retention` in the policy file, or place a hold with `tiering hold place`"
+            )
+    elif move.transition is Transition.MERGE:
+        warning = "the next run merges the late rows again; correct or delete them in the hot tier first"
+    elif move.transition is not Transition.EXPIRE and policy.repeats(way):
+        warning = f"the next {move.transition} run moves it again; change the policy file or pause that deployment"
+    moved_at = max(item.trashed_at for item in way.items)
+    return UndoableMove(
+        unit.name, unit.begin, way.moves[0].move_id, move.transition, moved_at, way.present.tier, way.tier,
+        move.row_count, None if is_held else until, refusal=refusal, warning=warning,
+    )  # fmt: skip
+
+
+def why_not(stores: Stores, unit: Unit) -> errors.NotFound:
+    """Build the error for a unit that has nothing to undo."""
+    record = stores.ledger.unit(unit.dataset, unit.begin)
+    if record is None:
+        cause = "it has not left the hot tier"
+    else:
+        cause = f"it is {record.tier}, and the trash has no complete copy of it from before its last move"
+    hint = "`tiering undo` lists what can be undone. Copies that the sweep has destroyed are only in backups."
+    return errors.NotFound("undo", unit.name, cause, hint)
+
+
+def undo(
+    stores: Stores,
+    dataset: Dataset,
+    wanted: Sequence[UndoableMove],
+    now: datetime,
+    actor: str,
+    reason: str,
+    progress: Callable[[str], None] = lambda _: None,
+) -> list[UndoableMove]:
+    """Undo listed moves, and return them with their results. A unit that fails gets a `refusal`; the others go on.
+
+    Raises:
+        NotReconciled: the stores diverge after a restore or failover.
+        LeaseHeld, HeldError: an erasure is running, or is unfinished.
+    """
+    marks.require_reconciled(stores, "undo", marks.stores_of(stores, dataset))
+    install.install_dataset(stores, dataset)
+    lifecycle.finish_open(stores, dataset, now, actor)
+    results = []
+    with without_erasure(stores, dataset):
+        try:
+            for one in wanted:
+                results.append(one if one.refusal else _undo_one(stores, dataset, one, now, actor, reason))
+                progress(one.unit)
+        finally:
+            if any(one.transition is Transition.EXPIRE for one in wanted):  # no other undo changes an answer
+                invalidate_cache(stores)
+    install.prepare_units(stores, dataset, now)
+    return results
+
+
+def _undo_one(
+    stores: Stores, dataset: Dataset, one: UndoableMove, now: datetime, actor: str, reason: str
+) -> UndoableMove:
+    try:
+        done = return_unit(stores, dataset, one.begin, now, actor, reason, latest_id=one.move_id)
+    except (errors.NotReconciled, errors.NotOwner):
+        raise
+    except errors.TieringError as exc:
+        return replace(one, refusal=f"{exc.cause}. {exc.hint}".rstrip(". "), warning="")
+    if done is None:
+        return replace(one, refusal="it has moved meanwhile, or its trash is incomplete: `tiering fsck`", warning="")
+    return replace(one, returns_to=done.way.tier, row_count=done.row_count, late_count=done.late_count)
+
+
+@contextmanager
+def without_erasure(stores: Stores, dataset: Dataset) -> Iterator[None]:
+    """Keep erasures out. One that is under way may have erased a person from a unit, but not yet from its trash."""
+    if not dataset.subject:
+        yield
+        return
+    with stores.warm.exclusive("erase", "a person", "Undo when the erasure has finished."):
+        with stores.warm.transaction("list", "erasures", read_only=True) as connection:
+            is_unfinished = trash.has_open_erasure(connection)
+        if is_unfinished:
+            hint = "Run `tiering erase` for that person again, so that the undo cannot bring their rows back."
+            raise errors.HeldError("undo", dataset.name, "an erasure is unfinished", hint)
+        yield
+
+
+def cancel_expiries(stores: Stores, dataset: Dataset, now: datetime, actor: str, reason: str) -> int:
+    """End the open expiries of living units that the policy no longer expires, and return their number.
+
+    A run that was stopped leaves them behind, and they would block every other move of their units.
+    """
+    moves = [move for move in stores.ledger.moves(dataset.name, OPEN_STATES) if move.transition is Transition.EXPIRE]
+    if not moves:
+        return 0
+    homes, newest = survey(stores, dataset)
+    policy = _PlannerInputs(dataset, now, newest, pins_of(stores, dataset, now))
+    living = {home.unit.begin for home in homes if home.tier is not Tier.EXPIRED}
+    moves = [move for move in moves if move.unit.begin in living and not policy.expires(move.unit)]
+    for move in moves:
+        with stores.ledger.lease(move.move_id, actor) as leased, stores.warm.transaction("cancel", str(move)) as one:
+            if leased.state in OPEN_STATES:
+                trash.mark_undone(one, [move.move_id], move.unit.generation)
+                audit(one, actor, "cancel-expiry", dataset.name, move.unit.begin, {"reason": reason})
+    return len(moves)

@@ -1,0 +1,147 @@
+"""Put restored stores back into service: brake, start the embedded PostgreSQL, reconcile, and reset the heartbeat.
+
+Only destinations that are the configured stores are live. A restore to any other place touches no live store.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.backup.interface import StoreBackups
+from tiering.backup.lake.backups import IN_PLACE
+from tiering.backup.sources import sources_of
+from tiering.backup.vault.opening import bucket_of
+from tiering.context import load_policies
+from tiering.embedded import Stack, restored
+from tiering.embedded.stack import REGIONS
+from tiering.embedded.state import StackState
+from tiering.lifecycle.integrity import marks
+from tiering.model.backup import StoreName
+from tiering.model.reconcile import Reconciled
+from tiering.recovery.heartbeat import HeartbeatLock, HeartbeatWriter, ledgers_of
+from tiering.recovery.stores import ledger
+from tiering.settings import Settings, load_settings
+from tiering.stores.mongo.server.connection import places_of
+from tiering.stores.opening import Stores, open_stores
+
+log = logging.getLogger(__name__)
+
+EraseAgain = Callable[..., list[str]]
+"""`erasure.api.reapply`, which this package may not import."""
+
+RECONCILED = (StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.LAKE)
+
+
+@dataclass(frozen=True)
+class LiveDestinations:
+    """The destinations of a recovery that are the configured stores.
+
+    Attributes:
+        stack: the directory of the embedded stack whose PostgreSQL is restored, if the recovery can start that server.
+        is_waiting: PostgreSQL is restored to a directory that the operator has to start, so no reconcile can run yet.
+    """
+
+    settings: Settings
+    stores: frozenset[StoreName]
+    stack: Path | None
+    is_waiting: bool
+
+    def brake(self, reason: str) -> None:
+        """Hold back sweep and expiry before a live store is written. Without the lake, the marks do that later."""
+        if self.stores & set(RECONCILED):
+            try:
+                marks.declare_in(bucket_of(self.settings, self.settings.lake_bucket), reason)
+            except errors.NotOwner:  # a copy must not overwrite the stores that it shares
+                raise
+            except errors.TieringError as exc:
+                log.warning("the recovery could not be recorded in the lake bucket: %s", exc)
+
+
+def start_postgres(directory: Path) -> None:
+    """Start the PostgreSQL of a stack on its restored data directory. Its replicas are copied again."""
+    stack = Stack(directory, {"postgres"})
+    restored.adopt_postgres(stack, directory / "postgres")
+    stack.restart("postgres")
+
+
+def without_start_hint(summary: str) -> str:
+    """Remove the advice to start the server from the summary of a PostgreSQL restore."""
+    return re.sub(r"\. Start PostgreSQL on .*?(?=; the previous contents|$)", "", summary)
+
+
+def find_live(chosen: Sequence[tuple[StoreBackups, str]]) -> LiveDestinations | None:
+    """Compare destinations with the settings; None if there is only a recovery kit."""
+    try:
+        settings = load_settings()
+    except errors.SettingsError:
+        return None
+    stores = frozenset(backups.store for backups, place in chosen if _is_live(settings, backups.store, place))
+    directories = [Path(place).resolve() for backups, place in chosen if backups.store is StoreName.POSTGRESQL]
+    stack = directories[0].parent if StoreName.POSTGRESQL in stores and len(directories) == 1 else None
+    if stack and (stack.parent.name == REGIONS or (stack / REGIONS).exists()):
+        stack = None  # only the lease says whether this region may start as the primary
+    return LiveDestinations(settings, stores, stack, is_waiting=bool(directories) and stack is None)
+
+
+def _is_live(settings: Settings, store: StoreName, place: str) -> bool:
+    urls = sources_of(settings, store).values()
+    match store:
+        case StoreName.POSTGRESQL:
+            data = Path(place).resolve()
+            port = StackState(data.parent).known_port("postgres") if data.name == "postgres" else None
+            return any(_address(url.get_secret_value()) == f"127.0.0.1:{port}" for url in urls)
+        case StoreName.MONGODB:
+            return any(places_of(url) & places_of(SecretStr(place)) for url in urls)
+        case StoreName.REDIS:
+            return any(_address(url.get_secret_value()) == _address(place) for url in urls)
+        case StoreName.LAKE:
+            return place == IN_PLACE or _address(place) == _address(settings.s3_url)
+    return False
+
+
+def _address(url: str) -> str:
+    return urlsplit(url).netloc.rpartition("@")[2].lower()
+
+
+@contextmanager
+def opened(settings: Settings) -> Iterator[Stores]:
+    """Open the configured stores with their policy file."""
+    with open_stores(settings, load_policies(settings.policies)) as stores:
+        yield stores
+
+
+def resume(stores: Stores, now: datetime, actor: str, erase_again: EraseAgain) -> Reconciled:
+    """Reconcile restored stores, and start a new heartbeat chain.
+
+    Raises:
+        PermanentError: PostgreSQL's commits would wait for a synchronous standby that is not connected.
+    """
+    from tiering.recovery.reconcile import reconcile  # deferred: drills import this module, and need no Parquet
+
+    with stores.warm.transaction("reconcile", "the stores", read_only=True) as connection:
+        if names := ledger.absent_standbys(connection):
+            cause = f"synchronous_standby_names is {names!r}, and no such standby is connected"
+            hint = "Start it, or `tiering stream postgresql` if it is the WAL archiver, then run `tiering reconcile`."
+            raise errors.PermanentError("reconcile", "the stores", cause, hint)
+    reconciled = reconcile(stores, now, actor, erase_again)
+    _start_new_chain(stores)
+    return reconciled
+
+
+def _start_new_chain(stores: Stores) -> None:
+    """Start a new heartbeat chain, because a restored store lacks the end of the old one and would fail its drills."""
+    ledgers = ledgers_of(stores)
+    if ledgers[0].read(1):
+        with suppress(errors.LeaseHeld), HeartbeatLock(stores.hot), HeartbeatWriter(ledgers, new_chain=True):
+            return
+        log.warning("the heartbeat service is running; stop it, then run `tiering heartbeat --new-chain --seconds 5`")

@@ -1,0 +1,152 @@
+"""Move rows out of the late partition, or back into it, without triggers or logical replication seeing a change.
+
+To triggers and to logical decoding (subscribers, Debezium), the move would be a DELETE and an INSERT into an unknown
+table. Triggers are therefore disabled during the move, and if there is a logical replication slot, the tables are
+temporarily unlogged. Functions join the caller's transaction.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.model import Dataset, Unit
+from tiering.stores.postgres import late_guard, partitions
+from tiering.stores.postgres.connection import execute, execute_format, fetch, identifier, names
+from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.rows.catalog import moves_by_rows
+from tiering.stores.postgres.rows.transfer import copy_back
+
+_ENABLED = {"O": "ENABLE", "R": "ENABLE REPLICA", "A": "ENABLE ALWAYS"}
+BEFORE_INSERT_ROW = 0b111
+"""The bits of `pg_trigger.tgtype` of a trigger that can change or skip an inserted row."""
+
+
+def has_late_rows(connection: Connection, unit: Unit, dataset: Dataset) -> bool:
+    """Return whether the dataset's late partition contains rows of a unit."""
+    late, within = identifier(partitions.late_partition(connection, dataset)), partitions.within(unit, dataset)
+    return bool(fetch(connection, sql.SQL("SELECT 1 FROM {} WHERE {} LIMIT 1").format(late, within)))
+
+
+def adopt_rows(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> int:
+    """Move a unit's rows from its dataset's late partition into a table that is not yet attached.
+
+    The caller must hold an exclusive lock on the future parent (`locks.py`), or a reader could find the rows in neither
+    table. Rows committed later stay for the next run.
+
+    Raises:
+        SchemaMismatch: a publication lists the late partition itself, so its subscribers would lose the rows.
+    """
+    if not has_late_rows(connection, unit, dataset):
+        return 0
+    late, within = partitions.late_partition(connection, dataset), partitions.within(unit, dataset)
+    listed = names([name for name, kind in partitions.generated_kinds(connection, table).items() if not kind])
+    # A late writer may be waiting for the caller's lock while it holds one that is needed here. Give up before its
+    # deadlock check, which would fail the writer instead.
+    give_way = (
+        "SELECT set_config('lock_timeout', (setting::integer / 2 + 1)::text, true) FROM pg_settings WHERE name = %s"
+    )
+    execute(connection, give_way, ("deadlock_timeout",))
+    with without_triggers(connection, late), _unlogged(connection, late, table):
+        count = execute(
+            connection,
+            sql.SQL(
+                "WITH taken AS (DELETE FROM {} WHERE {} RETURNING *) INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE "
+                "SELECT {} FROM taken"
+            ).format(identifier(late), within, identifier(table), listed, listed),
+        )
+    late_guard.note_late_rows(connection, table, unit, dataset)
+    return count
+
+
+def return_rows(
+    connection: Connection, table: str, dataset: Dataset, sources: Mapping[str, str], initial: Mapping[str, str | None]
+) -> int:
+    """Copy a table's rows to the late partition, except for keys that it already has; return how many.
+
+    `sources` maps each column to fill to the table's column. The rows are older than the other columns, so those get
+    their value's text from `initial`, or else their current default.
+    """
+    if moves_by_rows(connection, dataset):
+        return copy_back(connection, identifier(table), dataset, sources, initial)
+    late = partitions.late_partition(connection, dataset)
+    generated = partitions.generated_kinds(connection, late)
+    values: dict[str, sql.Composable] = {name: sql.Literal(text) for name, text in initial.items()}
+    values |= {name: sql.Identifier("t", source) for name, source in sources.items()}
+    filled = [name for name in values if not generated[name]]
+    same = [sql.SQL("l.{} = t.{}").format(sql.Identifier(name), sql.Identifier(sources[name])) for name in dataset.key]
+    statement = sql.SQL(
+        "INSERT INTO {0} ({1}) OVERRIDING SYSTEM VALUE SELECT {2} FROM {3} t "
+        "WHERE NOT EXISTS (SELECT 1 FROM {0} l WHERE {4})"
+    ).format(
+        identifier(late), names(filled), sql.SQL(", ").join(values[name] for name in filled), identifier(table),
+        sql.SQL(" AND ").join(same),
+    )  # fmt: skip
+    partitions.lock(connection, late, "SHARE ROW EXCLUSIVE")
+    with without_triggers(connection, late), _unlogged(connection, late):
+        return execute(connection, statement)
+
+
+@contextlib.contextmanager
+def _unlogged(connection: Connection, late: str, *others: str) -> Iterator[None]:
+    """Keep changes to the late partition and other tables out of the WAL, if there is a logical replication slot.
+
+    At the end the tables are written to the WAL in full. That makes them durable again and is invisible to logical
+    decoding. It also rewrites them, which is why it is only done if there is a slot.
+    """
+    slots = "SELECT 1 FROM pg_replication_slots WHERE slot_type = 'logical' AND database = current_database() LIMIT 1"
+    if not fetch(connection, slots):
+        yield
+        return
+    _reject_publications(connection, late)
+    for name in (late, *others):
+        execute_format(connection, "ALTER TABLE {} SET UNLOGGED", name)
+    yield
+    for name in (late, *others):
+        execute_format(connection, "ALTER TABLE {} SET LOGGED", name)
+
+
+def _reject_publications(connection: Connection, late: str) -> None:
+    """Reject publications that list the late partition: PostgreSQL cannot make a published table unlogged."""
+    publications = fetch(
+        connection,
+        """SELECT quote_ident(pubname) FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid
+           WHERE r.prrelid = to_regclass(%s) ORDER BY 1""",
+        (regclass(late),),
+    )
+    if publications:
+        parent = partitions.parent_of(connection, late)
+        raise errors.SchemaMismatch(
+            "move late rows of",
+            late,
+            f"subscribers of {', '.join(name for (name,) in publications)} would see the rows as deleted",
+            f"Publish the table, not its partition: ALTER PUBLICATION {publications[0][0]} DROP TABLE {late}; "
+            f"ALTER PUBLICATION {publications[0][0]} ADD TABLE {parent}. Until then the rows stay readable.",
+        )
+
+
+@contextlib.contextmanager
+def without_triggers(connection: Connection, table: str, kind: int = 0) -> Iterator[None]:
+    """Disable a table's triggers, including inherited ones. After an error, the rollback enables them again.
+
+    Our own triggers are passed with a setting instead, which needs no lock. `kind` has the bits of `tgtype` that a
+    trigger must have.
+    """
+    late_guard.pass_guard(connection)
+    triggers = fetch(
+        connection,
+        """SELECT t.tgname, t.tgenabled FROM pg_trigger t LEFT JOIN pg_constraint c ON c.oid = t.tgconstraint
+           WHERE t.tgrelid = to_regclass(%s) AND t.tgenabled <> 'D' AND coalesce(c.contype, 't') = 't'
+             AND (NOT t.tgisinternal OR t.tgparentid <> 0) AND NOT starts_with(t.tgname, %s)
+             AND t.tgtype & %s = %s""",
+        (regclass(table), late_guard.TRIGGER_PREFIX, kind, kind),
+    )
+    for name, _ in triggers:
+        execute_format(connection, "ALTER TABLE {} DISABLE TRIGGER {}", table, sql.Identifier(name))
+    yield
+    for name, mode in triggers:
+        execute_format(connection, "ALTER TABLE {} {} TRIGGER {}", table, sql.SQL(_ENABLED[mode]), sql.Identifier(name))

@@ -1,0 +1,185 @@
+"""The catalog and DDL of an owner's partitioned table or hypertable. Functions join the caller's transaction."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+
+from psycopg2 import IntegrityError, ProgrammingError, sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value
+from tiering.stores.postgres.locks import lock_briefly
+from tiering.stores.postgres.partitions import regclass
+
+log = logging.getLogger(__name__)
+
+_OWN_OBJECTS = """
+    SELECT 'index', format('CREATE %%sINDEX %%I ON', CASE WHEN indisunique THEN 'UNIQUE ' END, relname),
+           substring(pg_get_indexdef(indexrelid) FROM ' (USING \\w+ [(].*)')
+    FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE indrelid = %(table)s::regclass AND NOT relispartition
+      AND indisvalid AND NOT EXISTS (SELECT FROM pg_constraint WHERE (conrelid, conindid) = (indrelid, indexrelid))
+    UNION ALL
+    SELECT CASE contype WHEN 'f' THEN 'reference' ELSE 'index' END, 'ALTER TABLE',
+           format('ADD CONSTRAINT %%I %%s%%s', conname, pg_get_constraintdef(oid),
+                  CASE contype WHEN 'f' THEN ' NOT VALID' END)
+    FROM pg_constraint WHERE conrelid = %(table)s::regclass AND contype IN ('p', 'u', 'x', 'f') AND conparentid = 0
+    UNION ALL
+    SELECT 'grant', format('GRANT %%s ON', privilege_type),
+           concat('TO ', coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'),
+                  CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END)
+    FROM pg_class, aclexplode(relacl) WHERE oid = %(table)s::regclass AND grantee <> relowner"""
+
+
+def own_objects(connection: Connection, partition: str) -> list[tuple[str, str, str]]:
+    """List the indexes, keys and grants that a partition does not inherit, as pg_partman's template gives them.
+
+    Each has its kind, and the SQL before and after the table's name that creates it.
+    """
+    return fetch(connection, _OWN_OBJECTS, {"table": regclass(partition)})
+
+
+def recreate(connection: Connection, table: str, objects: Sequence[Sequence[str]], *kinds: str) -> None:
+    """Give a table some kinds of `own_objects`. One that names a column, table or role that is gone is only logged."""
+    for _, before, after in (one for one in objects if one[0] in kinds):
+        execute(connection, "SAVEPOINT recreate")
+        try:
+            execute_format(connection, "{} {} {}", sql.SQL(before), table, sql.SQL(after))
+        except ProgrammingError as exc:
+            execute(connection, "ROLLBACK TO recreate")
+            log.warning("not restored statement=%s %s %s cause=%s", before, table, after, exc.diag.message_primary)
+
+
+def is_violation(error: Exception) -> bool:
+    """Return whether a mapped error says that a constraint refused a row."""
+    return isinstance(error.__cause__, IntegrityError)
+
+
+def remove_traces(connection: Connection, partition: str, built_as: str) -> None:
+    """Drop the CHECK on an attached partition's bounds, and name its indexes after it instead of its earlier name."""
+    schema, name = partition.split(".", 1)
+    given = {"table": regclass(partition), "old": built_as.split(".", 1)[1], "new": name}
+    checks = "SELECT conname FROM pg_constraint WHERE (conrelid, contype, coninhcount) = (%(table)s::regclass, 'c', 0)"
+    for (check,) in fetch(connection, checks, given):
+        execute_format(connection, "ALTER TABLE {} DROP CONSTRAINT {}", partition, sql.Identifier(check))
+    indexes = """SELECT relname, replace(relname, %(old)s, %(new)s) FROM pg_index JOIN pg_class ON oid = indexrelid
+                 WHERE indrelid = %(table)s::regclass"""
+    for old, new in fetch(connection, indexes, given):
+        if not partitions.exists(connection, f"{schema}.{new}"):
+            execute_format(connection, "ALTER INDEX {} RENAME TO {}", f"{schema}.{old}", sql.Identifier(new))
+
+
+def foreign_keys(connection: Connection, table: str) -> list[tuple[str, str, str]]:
+    """List the name, the referenced table and the definition of each of a table's foreign keys."""
+    statement = """SELECT conname, nspname || '.' || relname, pg_get_constraintdef(k.oid) FROM pg_constraint k
+                   JOIN pg_class c ON c.oid = confrelid JOIN pg_namespace n ON n.oid = relnamespace
+                   WHERE conrelid = to_regclass(%s) AND contype = 'f' AND NOT EXISTS (
+                       SELECT FROM pg_constraint p WHERE (p.oid, p.conrelid) = (k.conparentid, k.conrelid))
+                   ORDER BY 2"""
+    return fetch(connection, statement, (regclass(table),))
+
+
+def referenced(connection: Connection, table: str) -> list[str]:
+    """List the tables that PostgreSQL locks to change a table's foreign keys, as far as this role can lock them."""
+    statement = "SELECT has_table_privilege(%s, 'UPDATE, DELETE, TRUNCATE')"
+    others = dict.fromkeys(other for _, other, _ in foreign_keys(connection, table))
+    return [other for other in others if fetch_value(connection, statement, (regclass(other),))]
+
+
+def fence_version(connection: Connection, table: str) -> str | None:
+    """Return a text that changes whenever a sealed table's fence is lifted for a deletion; None if it has no fence."""
+    statement = "SELECT xmin::text FROM pg_trigger WHERE tgrelid = to_regclass(%s) AND tgname = 'sealed_rows'"
+    version: str | None = fetch_value(connection, statement, (regclass(table),))
+    return version
+
+
+def disown(connection: Connection, table: str, key: Sequence[str]) -> None:
+    """Remove from a detached partition what ties it to the owner's objects, or keeps it out of the warm table."""
+    changes = fetch(
+        connection,
+        """SELECT format('ALTER %%I DROP DEFAULT', attname) FROM pg_attribute
+           WHERE attrelid = %(table)s::regclass AND atthasdef AND attgenerated = '' AND NOT attisdropped
+           UNION ALL
+           SELECT format('DROP CONSTRAINT %%I, REPLICA IDENTITY FULL', conname) FROM pg_constraint
+           WHERE conrelid = %(table)s::regclass AND contype = 'p' AND pg_get_constraintdef(oid) <> (
+               SELECT format('PRIMARY KEY (%%s)', string_agg(quote_ident(k), ', ')) FROM unnest(%(key)s::text[]) k)""",
+        {"table": regclass(table), "key": list(key)},
+    )
+    for (change,) in changes:
+        execute_format(connection, "ALTER TABLE {} {}", table, sql.SQL(change))
+    triggers = "SELECT tgname FROM pg_trigger WHERE tgrelid = %s::regclass AND NOT tgisinternal"
+    for (name,) in fetch(connection, triggers, (regclass(table),)):
+        execute_format(connection, "DROP TRIGGER {} ON {}", sql.Identifier(name), table)
+
+
+def copy_owner(connection: Connection, table: str, like: str) -> None:
+    """Give a table the owner of another."""
+    owner = "SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = %s::regclass"
+    role = sql.Identifier(fetch_value(connection, owner, (regclass(like),)))
+    execute_format(connection, "ALTER TABLE {} OWNER TO {}", table, role)
+
+
+def stuck_partitions(connection: Connection, parent: str) -> dict[str, tuple[str, str]]:
+    """Return name → cause and remedy for the partitions that cannot leave their table, whatever their bounds."""
+    rows = fetch(
+        connection,
+        """SELECT nspname || '.' || relname, relkind::text, pg_has_role(relowner, 'USAGE'),
+                  (SELECT string_agg(DISTINCT ev_class::regclass::text, ', ') FROM pg_depend JOIN pg_rewrite r
+                   ON r.oid = objid AND classid = r.tableoid WHERE (refclassid, refobjid) = (c.tableoid, c.oid))
+           FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid JOIN pg_namespace n ON n.oid = relnamespace
+           WHERE inhparent = to_regclass(%s) AND pg_get_expr(relpartbound, 0) <> 'DEFAULT'""",
+        (regclass(parent),),
+    )
+    stuck = {}
+    for name, kind, is_owned, views in rows:
+        if kind != "r":
+            remedy = "Replace it with an ordinary partition, or name it as the `table` of a dataset of its own."
+            stuck[name] = "it is a foreign table" if kind == "f" else "it has partitions of its own", remedy
+        elif not is_owned:
+            stuck[name] = "it belongs to another role", f"Give it the owner of {parent}: ALTER TABLE … OWNER TO."
+        elif views:
+            stuck[name] = f"views read it directly: {views}", f"Let them read {parent}."
+    return {name: (f"{name} can never move, because {why}", remedy) for name, (why, remedy) in stuck.items()}
+
+
+def rival_jobs(connection: Connection, table: str) -> Iterator[tuple[str, str]]:
+    """Yield the settings of pg_partman and TimescaleDB that lose data beside tiering, each with its remedy."""
+    configuration = fetch_value(
+        connection,
+        """SELECT c.oid::regclass::text FROM pg_extension JOIN pg_class c ON relnamespace = extnamespace
+           WHERE extname = 'pg_partman' AND relname = 'part_config' AND has_table_privilege(c.oid, 'SELECT')
+             AND has_schema_privilege(extnamespace, 'USAGE')""",
+    )
+    retention = sql.SQL("SELECT retention FROM {} WHERE parent_table = %s")
+    if configuration and (age := fetch_value(connection, retention.format(sql.SQL(configuration)), (table,))):
+        yield f"pg_partman removes partitions after {age}, moved or not", f"Set retention to NULL in {configuration}."
+    for (age,) in _timescale(connection, table, "config ->> 'drop_after'", "jobs", "proc_name = 'policy_retention'"):
+        yield f"TimescaleDB drops chunks after {age}, moved or not", "Call remove_retention_policy() for the table."
+    for (view,) in _timescale(connection, table, "view_name", "continuous_aggregates"):
+        cause = f"the continuous aggregate {view} loses a range that is refreshed after its rows have moved"
+        yield cause, "Keep the start_offset of its refresh policy below the age at which rows move."
+
+
+def chunks(connection: Connection, table: str) -> list[tuple[str, object, object]]:
+    """List a hypertable's chunks with their bounds, as timestamps or numbers. Other tables have none."""
+    listed = "chunk_schema || '.' || chunk_name, range_start, range_end, range_start_integer, range_end_integer"
+    rows = _timescale(connection, table, listed, "chunks")
+    return [(str(name), begin or first, end or after) for name, begin, end, first, after in rows]
+
+
+def drop_empty_chunk(connection: Connection, table: str, chunk: str) -> bool:
+    """Drop a hypertable's chunk unless it has a row, and return whether it did."""
+    lock_briefly(connection, table, chunk)
+    if is_empty := not partitions.has_rows(connection, chunk):
+        partitions.drop(connection, chunk)
+    return is_empty
+
+
+def _timescale(
+    connection: Connection, table: str, listed: str, view: str, test: str = "true"
+) -> list[tuple[object, ...]]:
+    if not partitions.exists(connection, view := f"timescaledb_information.{view}"):
+        return []
+    statement = f"SELECT {listed} FROM {view} WHERE (hypertable_schema, hypertable_name) = (%s, %s) AND {test}"
+    return fetch(connection, statement, tuple(table.split(".", 1)))
