@@ -19,7 +19,7 @@ CODE = ("tiering", "tasks", "flows", "deployments", "Makefile", "prefect.yaml", 
 RENAMED = {
     "a flag": ('"--dry-run"', '"--rehearse"', "commands / sweep / options / --dry-run: gone"),
     "a parameter": ("newest_first", "latest_first", "access / Access / members / read: parameter newest_first is gone"),
-    "a key of the JSON": ('"hint":', '"remedy":', "exit codes / plan --json / error / hint: gone"),
+    "a key of the JSON": ('fields["hint"]', 'fields["remedy"]', "exit codes / plan --json / error / hint: gone"),
     "a setting": ("journal_dir", "journal_path", "settings / Settings / TIERING_JOURNAL_DIR: gone"),
     "a policy key": ("wait_for_backup", "needs_backup", "policies / keys / datasets.bars.wait_for_backup: gone"),
     "a metric": ("tiering_access_breaker", "tiering_breaker", "metrics / tiering_access_breaker: gone"),
