@@ -83,6 +83,13 @@ def test_bucket_and_key_are_enough_to_read_a_backup(catalogue: Catalogue, object
     assert opened(objects).vault.fetch(entry.backup.objects[0]) == b"pages" * 100
 
 
+def test_backups_of_one_second_are_ordered_by_their_start(catalogue: Catalogue) -> None:
+    backups = [upload(catalogue, NOW + timedelta(milliseconds=100 * number)) for number in range(8)]
+    for backup in backups:
+        catalogue.publish(backup)
+    assert catalogue.backups(PG, "main") == backups
+
+
 def test_partly_uploaded_backup_does_not_exist(catalogue: Catalogue) -> None:
     backup = upload(catalogue)
     with pytest.raises(errors.NotFound, match="HINT: `tiering backups`"):

@@ -190,7 +190,7 @@ class Catalogue:
         """Return all backups, oldest first. One with an unreadable record is returned as FAILED, with the reason."""
         uploaded = [listed for listed in self.listed(store, source) if listed.exists]
         with ThreadPoolExecutor(_READERS, "catalogue") as pool:
-            entries = sorted(pool.map(self._entry_or_placeholder, uploaded), key=lambda entry: entry.backup.backup_id)
+            entries = sorted(pool.map(self._entry_or_placeholder, uploaded), key=lambda entry: entry.backup.sort_key)
         if (missing := sum(entry.is_key_missing for entry in entries)) and not self._has_warned.is_set():
             self._has_warned.set()
             log.warning(_KEY_MISSING, plural(missing, "backup"), store or "all stores")

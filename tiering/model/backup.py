@@ -97,6 +97,11 @@ class Backup:
     objects: tuple[StoredObject, ...]
     facts: Mapping[str, object] = field(default_factory=dict)
 
+    @property
+    def sort_key(self) -> tuple[str, datetime, str]:
+        """Orders backups by age. An ID has only whole seconds, so the exact start decides within one."""
+        return self.backup_id.partition("-")[0], self.began_at, self.backup_id
+
     def is_dated_after(self, now: datetime) -> bool:
         """Return whether it is dated so far in the future that a clock was wrong."""
         return self.began_at - now > CLOCK_AHEAD_MAX

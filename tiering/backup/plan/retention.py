@@ -108,7 +108,7 @@ def plan_retention(
     the primary's cluster; without it, each cluster is taken to have replaced the previous one. A jump of the clock
     is looked for only after `last_expiry`.
     """
-    own_entries = sorted(entries, key=lambda entry: entry.backup.backup_id)
+    own_entries = sorted(entries, key=lambda entry: entry.backup.sort_key)
     clusters = clusters_by_incarnation([entry.backup for entry in own_entries])
     foreign = {incarnation for incarnation, cluster in clusters.items() if primary not in ("", cluster)}
     bases = _WindowBases(strategy, own_entries, logs, now, forks or {}, foreign)
@@ -148,7 +148,7 @@ def _keep_for_unreadable(
     ranges: Sequence[LogVerdict], newest: Backup, entries: Sequence[CatalogueEntry]
 ) -> tuple[LogVerdict, ...]:
     """Keep the ranges that precede, by time or position, the first backup after the newest unreadable one."""
-    later = (entry.backup for entry in entries if entry.backup.backup_id > newest.backup_id and entry.backup.begins)
+    later = (entry.backup for entry in entries if entry.backup.sort_key > newest.sort_key and entry.backup.begins)
     first = next(later, None)
 
     def is_older(log: LogRange) -> bool:

@@ -238,7 +238,7 @@ def usable_bases(
         if backup.parent_id is None
         or (backup.parent_id in good and (not backup.may_lack_blocks or backup.backup_id == named))
     ]
-    return sorted(whole, key=lambda backup: (lsn_number(backup.ends), backup.backup_id), reverse=True)
+    return sorted(whole, key=lambda backup: (lsn_number(backup.ends), backup.sort_key), reverse=True)
 
 
 def links_of(backup: Backup, entries: Sequence[CatalogueEntry]) -> tuple[Backup, ...]:

@@ -1,7 +1,7 @@
 """Read copies of cold units: partitions of the warm table that are recorded in tiering.rehydrated.
 
 A read copy is never authoritative. The ledger still lists the unit as cold, and any change to the unit drops its copy
-in the same transaction. `lifecycle/maintenance/rehydrate.py` creates the copies. Functions join the caller's transaction.
+in the same transaction. `maintenance/rehydrate.py` creates the copies. Functions join the caller's transaction.
 """
 
 from __future__ import annotations
