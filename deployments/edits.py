@@ -87,7 +87,8 @@ def lay_over(entries: Mapping[str, Entry], edits: FileEdits) -> dict[str, Entry]
     found = {name: entry for name, entry in entries.items() if name not in edits.removed}
     for name in found.keys() & edits.changed.keys():
         entry = found[name] | edits.changed[name]
-        found[name] = {key: value for key, value in entry.items() if value is not None or key not in KEYS}
+        deleted = {key for key, value in edits.changed[name].items() if value is None and key in KEYS}
+        found[name] = {key: value for key, value in entry.items() if key not in deleted}
     return found | dict(edits.added)
 
 
