@@ -215,7 +215,7 @@ def choices() -> dict[str, list[str]]:
     policies = load_policies(configured_policies())
     return {
         "data_class": [policy.name for policy in policies.classes],
-        "dataset": [dataset.name for dataset in policies.datasets if dataset.state == "moves"],
+        "dataset": [dataset.name for dataset in policies.datasets if dataset.is_tiered],
     }
 
 

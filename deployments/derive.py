@@ -208,7 +208,7 @@ def _unknown_subject(entry: Entry, policies: Policies, deployments: Collection[D
     flow = key_of(entry).partition("/")[0]
     known: dict[str, Collection[object]] = {}
     if flow.startswith(("flows.lifecycle.", "flows.placement.", "flows.compact.", "flows.scrub.")):
-        moving = [dataset for dataset in policies.datasets if dataset.state == "moves"]
+        moving = [dataset for dataset in policies.datasets if dataset.is_tiered]
         known = {"data_class": {one.policy.name for one in moving}, "dataset": {one.name for one in moving}}
     elif flow == "flows.backup.backup":
         known = {"store": {one.parameters["store"] for one in deployments if one.entrypoint == flow}}

@@ -154,7 +154,7 @@ def select_datasets(policies: Policies, dataset: str | None = None, data_class: 
     Raises:
         BadArgument: there is no such class or dataset, or the dataset belongs to another class.
     """
-    moving = [d for d in policies.datasets if d.state == "moves"]
+    moving = [d for d in policies.datasets if d.is_tiered]
     children = {child.name for d in moving if d.name == dataset for child in d.family}
     found = [
         d for d in moving if (dataset in (None, d.name) or d.name in children) and data_class in (None, d.policy.name)

@@ -75,7 +75,7 @@ def lint_suite_files(policy: PolicyFile) -> Iterator[LintFinding]:
         key = f"datasets.{dataset.name}.suite"
         if dataset.form is Form.FILES and dataset.suite != "default":
             yield LintFinding(LintSeverity.WARNING, key, "unused_suite", "files have no checkpoint", "Remove the key.")
-        if dataset.form is Form.FILES or (dataset.state != "moves" and not dataset.suite_file):
+        if dataset.form is Form.FILES or (not dataset.is_tiered and not dataset.suite_file):
             continue
         try:
             suite = load_suite(dataset)

@@ -114,7 +114,7 @@ def erase_person(stores: Stores, expected: DemoExpectations, now: datetime) -> t
 
 def require_gone(stores: Stores, person: str) -> None:
     """Check that the person is in no dataset any more, except for the locked rows of the audit log."""
-    subjects = [d for d in stores.policies.datasets if d.state == "moves" and d.subject and not d.lock]
+    subjects = [d for d in stores.policies.datasets if d.is_tiered and d.subject and not d.lock]
     for dataset in subjects:
         answer = query(
             stores, f"SELECT count(*) AS n, count(_exact) FROM {dataset.name} WHERE {dataset.subject} = '{person}'"

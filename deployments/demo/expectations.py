@@ -127,9 +127,9 @@ def _choose_person(policies: Policies, now: datetime) -> tuple[str, frozenset[st
     found: dict[str, set[str]] = {}
     locked: set[str] = set()
     for dataset in policies.datasets:
-        if not dataset.subject or (dataset.state == "moves" and dataset.name not in SEEDABLE):
+        if not dataset.subject or (dataset.is_tiered and dataset.name not in SEEDABLE):
             continue
-        if dataset.state != "moves":
+        if not dataset.is_tiered:
             found[dataset.name] = {user_name(number) for number in range(scale_of("").users)}
             continue
         homes = _homes(policies, dataset.name, now)

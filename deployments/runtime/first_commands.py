@@ -16,7 +16,7 @@ from tiering.settings import configured_policies, load_settings
 def first_commands() -> tuple[str, str]:
     """Return the command that creates the tables and fills empty ones, and the one that moves their first rows."""
     try:
-        datasets = [one for one in load_policies(configured_policies()).datasets if one.state == "moves"]
+        datasets = [one for one in load_policies(configured_policies()).datasets if one.is_tiered]
     except PolicyError:
         datasets = []
     moving = [one for one in datasets if one.form is not Form.FILES and one.policy.hot_age]

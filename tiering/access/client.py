@@ -203,12 +203,12 @@ class Access:
 
         async def load() -> dict[str, Any] | None:
             rows: Sequence[Any] = ()
-            if definition.state != "moves" or definition.time_column not in key:
+            if not definition.is_tiered or definition.time_column not in key:
                 parameters = StatementParameters()
                 tests = " AND ".join(parameters.test(column, [key[column.name]]) for column in shape.typed(shape.key))
                 statement = f"SELECT * FROM {hot_table(definition)} WHERE {tests}"
                 rows = await self.hot.fetch(statement, *parameters.values, seconds=self.budgets.warm, subject=dataset)
-            if definition.state == "moves" and not rows:
+            if definition.is_tiered and not rows:
                 at, where = time_of(definition, key.get(definition.time_column)), {n: [v] for n, v in key.items()}
                 span = (at, at + timedelta(microseconds=2)) if at else (EARLIEST, LATEST)  # a float is rounded down
                 request = make_range(dataset, *span, where, (), False, 0)

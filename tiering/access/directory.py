@@ -104,7 +104,7 @@ class TableShape:
 
     def tie_breakers(self, dataset: Dataset) -> tuple[ColumnType, ...]:
         """Return the columns that order rows of equal time: the dataset's key, in the order of the policy file."""
-        key = dataset.key if dataset.state == "moves" else self.key
+        key = dataset.key if dataset.is_tiered else self.key
         return tuple(self.by_name[name] for name in key if name != dataset.time_column and name in self.by_name)
 
 
@@ -201,7 +201,7 @@ class DatasetDirectory:
         In the hot tier an upsert keeps the omitted columns. Elsewhere the new row replaces the old one entirely. Age
         counts too, because a unit is sealed long before the ledger records its move.
         """
-        if dataset.form is not Form.TABLE or dataset.state != "moves":
+        if dataset.form is not Form.TABLE or not dataset.is_tiered:
             return
         names = (self._shapes.get(dataset.name) or await self.shape(dataset, seconds)).names
         if min(map(len, rows)) >= len(names):

@@ -65,11 +65,11 @@ def require_deletable(dataset: Dataset) -> None:
     """Raise BadArgument unless a dataset is a table or collection that moves between tiers."""
     if dataset.form is Form.FILES:
         raise errors.BadArgument("delete from", dataset.name, "it is a dataset of files", "Delete them in the bucket.")
-    if dataset.state == "moves" and (dataset.parent or dataset.children):
+    if dataset.is_tiered and (dataset.parent or dataset.children):
         cause = "its rows are tied to those of another table by a foreign key, which the other tiers cannot follow"
         hint = f"Run `tiering untier {dataset.root.name}` for their time range, and delete them with SQL."
         raise errors.BadArgument("delete from", dataset.name, cause, hint)
-    if dataset.state != "moves":
+    if not dataset.is_tiered:
         where = f"{dataset.hot_table} with SQL" if dataset.form is Form.TABLE else "its collection with the driver"
         cause = f"it does not move between tiers (state: {dataset.state})"
         raise errors.BadArgument("delete from", dataset.name, cause, f"Delete from {where}, which reaches every row.")

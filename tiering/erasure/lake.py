@@ -33,7 +33,7 @@ from tiering.lifecycle.plan.compliance import ErasedObjects
 from tiering.lifecycle.schema.late_writes import unguard_emptied
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.model.text import plural
-from tiering.stores.lake.compact import change_files
+from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.objects import forget_objects
 from tiering.stores.ledger.records import UnitRecord

@@ -167,7 +167,7 @@ def _round(
         mine = [item for item in wanted if item.dataset == dataset.name]
         blocked = [o.begin for o in plan.obstacles if o.dataset == dataset.name and o.begin is not None]
         spared = list(map(read_grid(stores, dataset).unit_at, blocked)) if blocked else []
-        if mine and dataset.state == "moves":
+        if mine and dataset.is_tiered:
             lifecycle.finish_open(stores, dataset, now, actor)
         if in_documents := [item for item in mine if item.store == "documents"]:
             documents.erase(stores, dataset, in_documents, person, erasure, spared)

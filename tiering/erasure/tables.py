@@ -55,7 +55,7 @@ def find(stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRo
             for table in _tables(stores, connection, dataset):
                 counts: dict[datetime | None, int] = {}
                 for instant, count in count_by_day(connection, dataset, table, person, grid.odd_edges):
-                    begin = grid.unit_at(instant)[0] if instant and dataset.state != "state" else None
+                    begin = grid.unit_at(instant)[0] if instant and not dataset.is_state_table else None
                     counts[begin] = counts.get(begin, 0) + count
                 if counts:
                     places.append(PersonRows(store, table.name, dataset.name, counts))

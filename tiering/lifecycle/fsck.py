@@ -90,7 +90,7 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
     Raises:
         TieringError: the ledger cannot be read, so there is nothing to compare with.
     """
-    moving = [d for d in stores.policies.datasets if d.state == "moves" and d.form is not Form.FILES]
+    moving = [d for d in stores.policies.datasets if d.is_tiered and d.form is not Form.FILES]
     diverged = () if stores.is_reconciling else marks.divergences(stores)
     all_findings = [FsckFinding(FindingCode.DIVERGED, one.store, one.text) for one in diverged]
     units = objects = rows = 0

@@ -232,6 +232,16 @@ class Dataset:
     replica_lag_seconds: float = 10.0
 
     @property
+    def is_tiered(self) -> bool:
+        """Whether its units move through the tiers by age."""
+        return self.state == "moves"
+
+    @property
+    def is_state_table(self) -> bool:
+        """Whether it holds current state, which is backed up but has no units."""
+        return self.state == "state"
+
+    @property
     def root(self) -> Dataset:
         """Its topmost parent, or itself."""
         return self.parent.root if self.parent else self
@@ -384,7 +394,7 @@ class Policies:
 
     def of_class(self, data_class: str) -> tuple[Dataset, ...]:
         """List the datasets that move in one data class, in file order."""
-        return tuple(d for d in self.datasets if d.policy.name == data_class and d.state == "moves")
+        return tuple(d for d in self.datasets if d.policy.name == data_class and d.is_tiered)
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,14 +41,14 @@ def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tup
                     if store in backed_up:
                         values[Series(name, f"{store}/{source}")] = max(0.0, (now - began).total_seconds())
         if fetch(connection, "SELECT to_regclass('tiering.retention')")[0][0]:
-            kept = {d.name: 0 for d in stores.policies.datasets if d.state == "moves"} | kept_units(connection)
+            kept = {d.name: 0 for d in stores.policies.datasets if d.is_tiered} | kept_units(connection)
             values |= {Series("unusually_expired_units", name): float(count) for name, count in kept.items()}
         can_follow = fetch(connection, "SELECT to_regclass('tiering.adopted')")[0][0]
     if until := can_follow and followed_until(stores):
         values[Series("follow_lag")] = max(0.0, (now - until).total_seconds())
     for dataset in stores.policies.datasets:
         has_store = dataset.form is Form.TABLE or (dataset.form is Form.DOCUMENTS and stores.hot_documents.is_named)
-        if dataset.state == "moves" and has_store and (newest := _newest(stores, dataset)) is not None:
+        if dataset.is_tiered and has_store and (newest := _newest(stores, dataset)) is not None:
             values[Series("data_freshness", dataset.name)] = _age(*newest, now)
             if until and dataset.name == "index_bars":  # a daily bar is dated at the start of its day
                 values[Series("platform_bar_age")] = _age(min(newest[0] + timedelta(days=1), now), "CN", now)

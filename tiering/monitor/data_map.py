@@ -26,7 +26,7 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
     with stores.warm.transaction("read", "the ledger", read_only=True) as connection:
         if not exists(connection, "tiering.unit"):
             raise errors.NotFound("read", "the ledger", "nothing is installed yet", "Run `tiering install`.")
-    datasets = [dataset for dataset in stores.policies.datasets if dataset.state == "moves"]
+    datasets = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
     hot, failures = {}, dict[str, errors.TieringError]()
     for dataset in datasets:
         try:

@@ -85,13 +85,13 @@ def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".sta
             name = str(settings.backup_dir or f"s3/{settings.backup_bucket}")
             yield from _run_check(name, partial(_backup_location, name, settings, stack_dir))
         yield from (ledger := _run_check("ledger", partial(_ledger, settings.warm_pg_url)))
-        moving = [one for one in policies.datasets if one.state == "moves" and one.form is Form.TABLE]
+        moving = [one for one in policies.datasets if one.is_tiered and one.form is Form.TABLE]
         yield from (hot_tables := _run_check("hot tables", partial(_hot_tables, stores, moving)))
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
             for dataset in moving:
                 yield from _run_check(f"live.{dataset.name}", partial(check_readers, stores, dataset))
         if stores.hot_documents.is_named:
-            moving = [one for one in policies.datasets if one.state == "moves" and one.form is Form.DOCUMENTS]
+            moving = [one for one in policies.datasets if one.is_tiered and one.form is Form.DOCUMENTS]
             yield from _run_check("hot collections", lambda: (r for one in moving for r in _times(stores, one)))
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
             yield from _run_check("policy", partial(_definitions, stores))
@@ -207,7 +207,7 @@ def _definitions(stores: Stores) -> Iterator[DoctorRemark]:
     for name, text in find_orphans(stores):
         yield DoctorRemark(name, "definition", DoctorVerdict.PROBLEM, text, REMEDIES[FindingCode.UNKNOWN_DATASET])
     for dataset in stores.policies.datasets:
-        if dataset.state == "moves" and dataset.form is Form.TABLE and (refusal := find_refusal(stores, dataset)):
+        if dataset.is_tiered and dataset.form is Form.TABLE and (refusal := find_refusal(stores, dataset)):
             yield DoctorRemark(dataset.name, "definition", DoctorVerdict.PROBLEM, refusal.cause, refusal.hint)
 
 

@@ -34,7 +34,7 @@ def find_mismatches(text: str, file: str, policies: Policies) -> Iterator[Mismat
 
 
 def _endless_waits(policies: Policies, strategy: BackupStrategy) -> Iterator[Mismatch]:
-    for dataset in (one for one in policies.datasets if one.wait_for_backup and one.state == "moves"):
+    for dataset in (one for one in policies.datasets if one.wait_for_backup and one.is_tiered):
         stores = [] if dataset.form is Form.FILES else [StoreName(dataset.hot)]
         stores += [StoreName.LAKE] if dataset.form is Form.FILES or dataset.policy.warm_to_cold else []
         for store in (one for one in stores if strategy.of(one) is None):

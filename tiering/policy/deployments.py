@@ -119,7 +119,7 @@ def derive_deployments(
     tiers = recovery.parse_objectives(text, file).tiers if recovery.SECTION in sections else ()
     found = (
         *(one for policy in policies.classes for one in _moves(policy.name, policies.of_class(policy.name))),
-        *_upkeep([dataset for dataset in policies.datasets if dataset.state == "moves"], stores),
+        *_upkeep([dataset for dataset in policies.datasets if dataset.is_tiered], stores),
         *(one for strategy in strategies for one in _backups(strategy)),
         *(_backup_upkeep() if strategies else ()),
         *_drills(tiers, {strategy.store for strategy in strategies}),

@@ -59,7 +59,7 @@ def lint(policy: PolicyFile, more: Iterable[Check] = ()) -> list[LintFinding]:
 def _movement(policy: PolicyFile) -> Iterator[LintFinding]:
     """Report the datasets that can never leave the hot tier, and a policy under which nothing can."""
     datasets = policy.policies.datasets
-    tiered = [dataset for dataset in datasets if dataset.state == "moves"]
+    tiered = [dataset for dataset in datasets if dataset.is_tiered]
     stuck = [dataset for dataset in tiered if dataset.form is not Form.FILES and not dataset.policy.hot_age]
     yield from map(_stays_hot, stuck)
     if len(stuck) < len(tiered):

@@ -186,9 +186,7 @@ def _naming_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
 
 def _columns_of(stores: Stores, select: Mapping[str, Any]) -> dict[str, tuple[Column, ...]]:
     """Return the columns of each dataset in the query. A document's raw bytes and hash are included only if named."""
-    candidates = {
-        d.name: [d.time_column] for d in stores.policies.datasets if d.state == "moves" and d.form is not Form.FILES
-    }
+    candidates = {d.name: [d.time_column] for d in stores.policies.datasets if d.is_tiered and d.form is not Form.FILES}
     columns = {}
     for name in [need.dataset for need in find_needs(dict(select), candidates)]:
         dataset = stores.policies.dataset(name)

@@ -17,7 +17,7 @@ NAMED_MAX = 5
 
 def find_reused_keys(stores: Stores) -> Iterator[FsckFinding]:
     """Yield a finding for each dataset that has rows with one key and different times. Deep archive is not read."""
-    for dataset in (one for one in stores.policies.datasets if one.table_key and one.state == "moves"):
+    for dataset in (one for one in stores.policies.datasets if one.table_key and one.is_tiered):
         units = stores.ledger.units(dataset.name, fingerprints=False)
         if not units or any(map(is_out_of_lake, units)):
             continue

@@ -130,7 +130,7 @@ def _explained(stores: Stores) -> Iterator[None]:
         if type(exc) is not errors.PermanentError:
             raise
         hint = next((hint for pattern, hint in _HINTS if re.search(pattern, exc.cause)), DIALECT)
-        tables = ", ".join(d.name for d in stores.policies.datasets if d.state == "moves")
+        tables = ", ".join(d.name for d in stores.policies.datasets if d.is_tiered)
         raise BadQuery("query", "SQL", exc.cause, hint.format(tables=tables)) from exc
 
 

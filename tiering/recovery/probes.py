@@ -159,7 +159,7 @@ def _postgres(platform: RestoredPlatform) -> str:
 
 def _due_moves(platform: RestoredPlatform) -> str:
     stores = platform.stores
-    moving = [d for d in stores.policies.datasets if d.state == "moves" and d.form is not Form.FILES]
+    moving = [d for d in stores.policies.datasets if d.is_tiered and d.form is not Form.FILES]
     known = [d for d in moving if stores.ledger.knows(d.name)]
     plans = [lifecycle.plan_dataset(stores, dataset, platform.copies[StoreName.POSTGRESQL].at) for dataset in known]
     units = ", ".join(f"{count} {tier}" for tier, count in probes.units_by_tier(stores.warm).items()) or "no units"

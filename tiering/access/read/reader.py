@@ -66,7 +66,7 @@ class RangeReader:
         dataset, seconds = self._directory.readable(request.dataset), budget or self._budgets.warm
         await self._reconciled.require_definition(dataset, seconds)
         locations = []
-        if dataset.state == "moves":
+        if dataset.is_tiered:
             locations = await self._directory.locations(dataset.name, request.begin, request.end, seconds)
         parts: list[Any] = []
         for step in steps(request, locations):
@@ -100,7 +100,7 @@ class RangeReader:
                         return await self._documents.read(dataset, request, seconds, may_be_cold=False)
                     return await self.tables.read(dataset, request, as_arrow, seconds)
             except errors.NotFound:  # a unit has become cold since the locations were cached
-                if lake == "never" or dataset.state != "moves":
+                if lake == "never" or not dataset.is_tiered:
                     raise
             except UndecodedRowError:
                 log.debug("reading through the query engine dataset=%s", dataset.name)

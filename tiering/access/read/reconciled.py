@@ -61,17 +61,17 @@ class ReconciliationCheck:
         try:
             recorded, unpinned = await self._directory.definitions(seconds)
         except errors.TieringError:
-            if dataset.state == "moves":
+            if dataset.is_tiered:
                 raise
             return  # it is read without the ledger
         policies, present, own = self._directory.policies, Definition.of(dataset), recorded.get(dataset.name)
-        is_edited = own is not None and (dataset.state != "moves" or bool(find_edits(own, present)))
+        is_edited = own is not None and (not dataset.is_tiered or bool(find_edits(own, present)))
         if is_edited or find_namesakes(dataset.name, present, recorded, policies):
             await self._threads.read(lambda stores, _: require_definition(stores, dataset))
         elif own is None and any(name == dataset.name or not policies.dataset(name) for name in unpinned):
             with suppress(errors.AccessDenied):  # the evidence is in tables that a client need not be able to read
                 await self._threads.read(lambda stores, _: require_definition(stores, dataset))
-        if dataset.state == "moves" and dataset.form is Form.TABLE and self._hot is self._ledger:
+        if dataset.is_tiered and dataset.form is Form.TABLE and self._hot is self._ledger:
             with suppress(errors.AccessDenied):  # in one database, a client need not be able to read the marks
                 plan.require_lake_known(dataset.name, (await self._read_ledger([], seconds))[0])
         defined.add(dataset.name)
@@ -83,7 +83,7 @@ class ReconciliationCheck:
             NotReconciled: the stores diverge, and either history has moved rows from `begin` or later.
             PolicyError: documents have moved by a `time_format` that this client's policy lacks.
         """
-        if dataset.state != "moves" or (dataset.form is Form.TABLE and self._hot is self._ledger):
+        if not dataset.is_tiered or (dataset.form is Form.TABLE and self._hot is self._ledger):
             return
         has_moved = bool(await self._directory.locations(dataset.name, begin, end, seconds))
         if has_moved and dataset.form is Form.DOCUMENTS:

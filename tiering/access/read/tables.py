@@ -113,7 +113,7 @@ class TableReadPath:
                 shape.typed(named)
             read = _TableRead(dataset, shape, request, as_arrow, seconds)
             try:
-                if is_hot_table or dataset.state != "moves":
+                if is_hot_table or not dataset.is_tiered:
                     return of_tuples(read.columns, await self._read_hot_table(read), as_arrow)
                 return of_tuples(read.columns, await self._read_moving(read), as_arrow)
             except _StaleError:

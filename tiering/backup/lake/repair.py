@@ -20,7 +20,7 @@ from tiering.backup.chunks import ChunkReader
 from tiering.backup.lake.take import LAKE, InventoryVersion, inventory
 from tiering.backup.vault.encrypted import Vault
 from tiering.model.backup import StoreName
-from tiering.stores.lake.compact import lock_publisher
+from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger.object_checks import LiveObject, is_live, put_repair
 from tiering.stores.ledger.units import audit
 from tiering.stores.limits import fetch_into

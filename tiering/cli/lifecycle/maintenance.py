@@ -51,7 +51,7 @@ def install(
 
     now = instant(at)
     with opened() as stores:
-        moving = [dataset for dataset in stores.policies.datasets if dataset.state == "moves"]
+        moving = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
         datasets = select_datasets(stores.policies, data_class=data_class) if data_class else moving
         creation.require_sources(stores, datasets)
         creation.require_own_stores(stores)

@@ -199,7 +199,7 @@ def explain(
     in_full = bool(name) or everything
     with opened() as stores:
         found = stores.policies.dataset(dataset)
-        if found and found.state != "moves":
+        if found and not found.is_tiered:
             _show_unmoved(found, now, as_json)
             return
         target = select_datasets(stores.policies, dataset)[0]

@@ -88,7 +88,7 @@ def _is_erased(registry: ErasureRegistry, datasets: Mapping[str, Dataset], name:
     subject: Any = row
     for part in subject_path(dataset).split("."):
         subject = subject.get(part) if isinstance(subject, Mapping) else None
-    at = None if dataset.state == "state" else row.get(dataset.time_column)
+    at = None if dataset.is_state_table else row.get(dataset.time_column)
     if isinstance(at, datetime) and dataset.form is Form.DOCUMENTS:
         at = at.replace(microsecond=at.microsecond // 1000 * 1000)  # as MongoDB stores it
     return subject is not None and registry.covers(str(subject), at if isinstance(at, datetime) else None)

@@ -88,7 +88,7 @@ def seed(
     if states := [dataset.name for dataset in datasets if dataset.name in users.STATE_INSERTS]:
         users.load_state(stores, now, scale.users, scale.seed, states)
     chosen = [dataset for dataset in datasets if dataset.name in SEEDABLE]
-    done = [seed_dataset(stores, dataset.name, now, scale, progress) for dataset in chosen if dataset.state == "moves"]
+    done = [seed_dataset(stores, dataset.name, now, scale, progress) for dataset in chosen if dataset.is_tiered]
     invalidate_cache(stores)
     return done
 

@@ -58,7 +58,7 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
         units = count_dependent_units(stores, other, all_trash=True)
         if units and not (is_untier and count_dependent_units(stores, dataset.name)):
             raise plan.refuse_rename(dataset.name, other, present.source, units)
-    if dataset.state != "moves":
+    if not dataset.is_tiered:
         if units := count_dependent_units(stores, dataset.name):
             raise plan.refuse_state(dataset.name, dataset.state, units)
         return DefinitionCheck(pinned, present, present, ())
@@ -137,6 +137,6 @@ def find_orphans(stores: Stores) -> Iterator[tuple[str, str]]:
         stored = ledger.count_stored(connection)
     for name, units, rows in stored:
         dataset = stores.policies.dataset(name)
-        if dataset is None or dataset.state != "moves":
+        if dataset is None or not dataset.is_tiered:
             why = f"has `state: {dataset.state}` for it" if dataset else "has no such dataset"
             yield name, f"{plural(units, 'unit')} with {plural(rows, 'row')} left the hot tier, but the policy {why}"

@@ -14,7 +14,7 @@ from tiering.lifecycle.lake.readable import UNREADABLE, is_out_of_lake, object_o
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.storage_class import RANKS, next_class
 from tiering.model import State, Tier
-from tiering.stores.lake.compact import change_files
+from tiering.stores.lake.commit import change_files
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.objects import put_objects
 from tiering.stores.ledger.records import MoveRecord

@@ -25,7 +25,7 @@ from tiering.lifecycle.move_context import MoveContext, both, compared_columns, 
 from tiering.model import Column, Dataset, Fingerprint, Span, State, StorageClass, Tier, Unit
 from tiering.model.table_time import is_epoch
 from tiering.policy.spans import due, unit_of
-from tiering.stores.lake.compact import change_files
+from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json

@@ -38,7 +38,8 @@ from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import typed
-from tiering.stores.lake.compact import CompactedFile, change_files, list_compacted, lock_publisher, put_compacted
+from tiering.stores.lake.commit import change_files, lock_publisher
+from tiering.stores.lake.compact import CompactedFile, list_compacted, put_compacted
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import homes

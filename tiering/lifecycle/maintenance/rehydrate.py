@@ -210,7 +210,7 @@ def expire(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) 
             except errors.TransientError as exc:
                 problem = problem or exc
         # A dataset that has never moved has no leftovers, and MongoDB may not even be running.
-        if dataset.form is Form.DOCUMENTS and dataset.state == "moves" and stores.ledger.knows(dataset.name):
+        if dataset.form is Form.DOCUMENTS and dataset.is_tiered and stores.ledger.knows(dataset.name):
             document_copies.sweep_leftovers(stores, dataset, dry_run=dry_run)
     if problem:
         raise problem

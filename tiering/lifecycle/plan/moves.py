@@ -133,7 +133,7 @@ def _policy(dataset: Dataset, home: Residence, pins: ActivePins) -> Policy:
 
 def _decide(case: _UnitCase, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
     dataset, home = case.dataset, case.home
-    if dataset.state != "moves":
+    if not dataset.is_tiered:
         return (unmoved_reason(dataset),)
     if home.is_kept and (home.tier is not Tier.EXPIRED or home.late_count):
         return (_kept(dataset, home),)
@@ -186,7 +186,7 @@ def store_to_back_up(dataset: Dataset, tier: Tier) -> StoreName:
 
 def unmoved_reason(dataset: Dataset) -> Reason:
     """Return the reason why a dataset does not move by age."""
-    if dataset.state == "state":
+    if dataset.is_state_table:
         return Reason("state_table", f"{dataset.name} is a state table: it is backed up, but never moves by age")
     return Reason("not_in_policy", f"{dataset.name} is {dataset.state} in the policy file: nothing moves it")
 

@@ -55,7 +55,7 @@ def units_past_retention(
     Rows in `arriving`, counted by time, are listed as further hot units without a location.
     """
     times = [*arriving, newest_row_at] if newest_row_at else [*arriving]
-    if dataset.state != "moves" or dataset.policy.retention is None or not times:
+    if not dataset.is_tiered or dataset.policy.retention is None or not times:
         return []
     if dataset.policy.hot_age is None and dataset.form is not Form.FILES:  # rows expire only outside the hot tier
         return []

@@ -14,7 +14,7 @@ from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.move_context import MoveContext, require_no_hold
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.model import Form, State, StorageClass, Tier
-from tiering.stores.lake.compact import change_files, lock_publisher
+from tiering.stores.lake.commit import change_files, lock_publisher
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding
 from tiering.stores.ledger.superseded import clear_superseded

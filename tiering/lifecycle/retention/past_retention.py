@@ -27,7 +27,7 @@ def find_past_retention(
 
     The rows in `arriving`, counted by time, are taken as if they were stored already.
     """
-    expiring = (dataset for dataset in datasets if dataset.state == "moves" and dataset.policy.retention)
+    expiring = (dataset for dataset in datasets if dataset.is_tiered and dataset.policy.retention)
     found = (past_retention_of(stores, dataset, *survey(stores, dataset), now, arriving) for dataset in expiring)
     return [overdue for overdue in found if overdue]
 

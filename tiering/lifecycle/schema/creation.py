@@ -69,7 +69,7 @@ def create_hot_tables(stores: Stores) -> None:
 
 def locked_datasets(policies: Policies) -> list[str]:
     """List the datasets that need Object Lock on the lake's bucket."""
-    return [one.name for one in policies.datasets if one.lock and one.state == "moves" and one.form is not Form.FILES]
+    return [one.name for one in policies.datasets if one.lock and one.is_tiered and one.form is not Form.FILES]
 
 
 def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:

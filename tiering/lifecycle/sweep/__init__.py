@@ -68,9 +68,9 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
             problems.append(exc)
 
     for dataset in stores.policies.datasets:
-        if dataset.state == "moves":
+        if dataset.is_tiered:
             attempt(partial(_sweep_dataset, run, dataset, attempt))
-        if dataset.state == "moves" and dataset.form is Form.TABLE:  # also before its first move
+        if dataset.is_tiered and dataset.form is Form.TABLE:  # also before its first move
             attempt(partial(leftovers.sweep_empty, stores, dataset, now, dry_run))
     attempt(partial(leftovers.sweep_stage, stores, dry_run))
     attempt(partial(leftovers.sweep_reads, stores, now, dry_run))

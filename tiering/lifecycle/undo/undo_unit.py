@@ -26,7 +26,8 @@ from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.tables import undo as tables
 from tiering.model import Dataset, Form, StorageClass, Tier, Transition, Unit
 from tiering.policy.spans import add
-from tiering.stores.lake.compact import change_files, list_compacted
+from tiering.stores.lake.commit import change_files
+from tiering.stores.lake.compact import list_compacted
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.move_details import SupersededCopy

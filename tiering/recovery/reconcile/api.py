@@ -178,7 +178,7 @@ def _datasets(stores: Stores) -> list[Dataset]:
             raise errors.NotFound("reconcile", dataset.name, f"it has lake objects, but {table} does not exist", hint)
         return is_there
 
-    return [dataset for dataset in stores.policies.datasets if dataset.state == "moves" and exists(dataset)]
+    return [dataset for dataset in stores.policies.datasets if dataset.is_tiered and exists(dataset)]
 
 
 def _others(texts: Sequence[str]) -> list[Repair]:

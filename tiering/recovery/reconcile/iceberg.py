@@ -18,7 +18,8 @@ from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.recovery.stores import ledger
 from tiering.stores.bson.columns import document_columns
-from tiering.stores.lake.compact import forget_compacted, list_compacted, lock_publisher
+from tiering.stores.lake.commit import lock_publisher
+from tiering.stores.lake.compact import forget_compacted, list_compacted
 from tiering.stores.lake.file import LakeFile
 
 

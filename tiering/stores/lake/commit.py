@@ -1,0 +1,58 @@
+"""The Iceberg commit through which every move, undo and erasure changes a table's files."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.lake.compact import forget_compacted, list_compacted
+from tiering.stores.lake.file import LakeFile
+from tiering.stores.postgres.connection import fetch, lock_name
+
+if TYPE_CHECKING:
+    from tiering.stores.lake.tables import IcebergLake
+
+
+def lock_publisher(connection: Connection, dataset: str) -> None:
+    """Serialise the publishers of a lake table; the loser of a race would have to write its metadata again."""
+    lock_name(connection, f"tiering.publish.{dataset}")
+
+
+def change_files(
+    connection: Connection,
+    lake: IcebergLake,
+    dataset: str,
+    *,
+    add: Sequence[LakeFile] = (),
+    remove: Collection[str] = (),
+) -> None:
+    """Add and remove units' objects in one Iceberg commit, inside the caller's transaction.
+
+    If a removed object is part of a compacted file, the other parts are published again individually.
+
+    Raises:
+        CommitConflict: another commit moved the pointer first.
+        NotFound: an object to remove is not published, either directly or in a compacted file.
+    """
+    lock_publisher(connection, dataset)
+    removed = set(remove)
+    dissolved = [file for file in list_compacted(connection, dataset) if removed & set(file.parts)]
+    parts = {part for file in dissolved for part in file.parts}
+    republished = _unit_files(connection, dataset, parts - removed)
+    unpublished = [*(removed - parts), *(file.location for file in dissolved)]
+    staged = lake.stage(dataset, add=[*add, *republished], remove=unpublished)
+    lake.apply(connection, staged)
+    for file in dissolved:
+        forget_compacted(connection, file)
+
+
+def _unit_files(connection: Connection, dataset: str, locations: Collection[str]) -> list[LakeFile]:
+    rows = fetch(
+        connection,
+        """SELECT location, size_bytes, row_count FROM tiering.unit
+           WHERE dataset = %s AND tier = 'cold' AND location = ANY(%s) ORDER BY begin_at""",
+        (dataset, list(locations)),
+    )
+    return [LakeFile(*row) for row in rows]
