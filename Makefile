@@ -153,7 +153,7 @@ test-slow: $(TEST_STAMP) ## run slow tests for BUDGET minutes, recently changed 
 
 bench: $(TEST_STAMP) ## run or resume the benchmarks (FULL=1: full size); writes build/bench.json
 	@$(VENV)/bin/tiering servers install >/dev/null
-	$(PY) -m tests.bench $(if $(FULL),--full)
+	$(PY) -m benchmarks $(if $(FULL),--full)
 
 faults: $(TEST_STAMP) ## run or resume the fault campaigns (FULL=1: full size; N=kills); writes build/faults.json
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" SEED="$${SEED:-random}"

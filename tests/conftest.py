@@ -20,15 +20,16 @@ from pymongo import MongoClient
 from redis import RedisCluster
 from xdist.scheduler import LoadFileScheduling
 
-from tests.children import share_no_lock_with_forks
-from tests.logins import make_logins_cheap
-from tests.seeds import load_hypothesis_profile
-from tests.wait import wait_until
+from tests.support.children import share_no_lock_with_forks
+from tests.support.logins import make_logins_cheap
+from tests.support.seeds import load_hypothesis_profile
+from tests.support.setups.installation import Installation
+from tests.support.wait import wait_until
 from tiering.access.stores.cache.entries import FENCE_SECONDS
 from tiering.embedded import Stack
 from tiering.settings import Settings
 
-pytest_plugins = ["tests.budget"]
+pytest_plugins = ["tests.support.budget"]
 _numbers = itertools.count(1)
 
 load_hypothesis_profile()
@@ -133,6 +134,12 @@ def fresh_two_database_settings(stack: Stack) -> Iterator[Settings]:
     hot, warm = f"{name}_hot", f"{name}_warm"
     yield _open_fresh(stack, name, hot, warm)
     _drop_fresh(stack, [hot, warm], name)
+
+
+@pytest.fixture
+def site(fresh_settings: Settings, tmp_path: Path) -> Installation:
+    """A new installation on the session's servers."""
+    return Installation.on(fresh_settings, tmp_path)
 
 
 def _open_fresh(stack: Stack, name: str, hot: str, warm: str) -> Settings:

@@ -16,7 +16,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-TOP_LEVEL = ("tiering", "tasks", "flows", "deployments", "tests")
+PRODUCT = ("tiering", "tasks", "flows", "deployments")
+TEST_CODE = ("tests", "benchmarks")
+TOP_LEVEL = (*PRODUCT, *TEST_CODE)
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
     *("model", "errors", "launch", "manual", "prefect_api", "env_file", "settings", "sql", "service", "policy"),
@@ -35,8 +37,8 @@ MAY_IMPORT = {
     "tiering/cli/schedules.py": (*LIBRARY, "deployments"),
     "tasks": (*LIBRARY[:-1], "tasks"),
     "flows": ("tiering.model", "tasks", "flows"),
-    "deployments": TOP_LEVEL[:-1],
-    "tests": TOP_LEVEL,
+    "deployments": PRODUCT,
+    **dict.fromkeys(TEST_CODE, TOP_LEVEL),
 }
 DRIVERS = (
     "psycopg2",
@@ -56,14 +58,14 @@ DRIVERS = (
 # Third-party module → the paths that may import it, and what others do instead. "stores" is any folder of that name.
 THIRD_PARTY = {
     # The embedded servers are initialised before any store exists.
-    **dict.fromkeys(DRIVERS, (("stores", "tiering/embedded", "tests"), "use its adapter in a stores/ folder")),
+    **dict.fromkeys(DRIVERS, (("stores", "tiering/embedded", *TEST_CODE), "use its adapter in a stores/ folder")),
     # Features compose statements for a store to run, with identifiers quoted by the driver.
-    "psycopg2.sql": (("tiering", "deployments/demo/data.py", "tests"), "compose SQL in the library"),
-    "psycopg2.extensions.connection": (("tiering", "tests"), "connections stay in the library"),
-    "great_expectations": (("tiering/lifecycle/checkpoints", "tests"), "validate through the checkpoints package"),
-    "prefect": (("tasks", "flows", "deployments", "tests"), "the library never imports Prefect: wrap it in tasks/"),
-    "prefect.artifacts": (("tasks/artifacts.py", "tests"), "publish through it, so that user text is escaped"),
-    "prefect_dask": (("tasks", "tests"), "choose the task runner in tasks/runner.py"),
+    "psycopg2.sql": (("tiering", "deployments/demo/data.py", *TEST_CODE), "compose SQL in the library"),
+    "psycopg2.extensions.connection": (("tiering", *TEST_CODE), "connections stay in the library"),
+    "great_expectations": (("tiering/lifecycle/checkpoints", *TEST_CODE), "validate through the checkpoints package"),
+    "prefect": (("tasks", "flows", "deployments", *TEST_CODE), "the library never imports Prefect: wrap it in tasks/"),
+    "prefect.artifacts": (("tasks/artifacts.py", *TEST_CODE), "publish through it, so that user text is escaped"),
+    "prefect_dask": (("tasks", *TEST_CODE), "choose the task runner in tasks/runner.py"),
 }
 IMPURE = ("time", "random", "secrets", "uuid", "logging", "os", "pathlib", "io", "socket", "subprocess", "threading")
 DESTROYERS = ("delete", "drop", "unlink", "rmtree", "rmdir", "remove_table", "drop_table", "delete_object",
@@ -264,7 +266,7 @@ def pure(source: Source) -> Iterator[Finding]:
 
 def environment(source: Source) -> Iterator[Finding]:
     """Only settings.py reads the environment, so that one file lists what can be configured."""
-    if source.within("tiering/settings.py", "tests"):
+    if source.within("tiering/settings.py", *TEST_CODE):
         return
     read = [(n.lineno, f"{ast.unparse(n.value)}.{n.attr}") for n in source.attributes("environ", "getenv", "putenv")]
     for line, name in (*read, *source.imports()):
@@ -323,7 +325,7 @@ def swallows(source: Source) -> Iterator[Finding]:
 
 def speaks(source: Source) -> Iterator[Finding]:
     """The library returns results and logs messages; only programs print."""
-    if source.within("tiering/cli", "deployments", "tests"):
+    if source.within("tiering/cli", "deployments", *TEST_CODE):
         return
     # `python -m` on a module of the library makes it a program for that one block.
     mains = [n for n in source.nodes if isinstance(n, ast.If) and ast.unparse(n.test) == "__name__ == '__main__'"]

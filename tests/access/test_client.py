@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from pydantic import SecretStr
 
-from tests.access.world import TODAY, bar, client, installed, run, until_values_are_taken
-from tests.lifecycle.world import World, days_ago
+from tests.support.setups.access_client import TODAY, bar, client, installed, run, until_values_are_taken
+from tests.support.setups.table_dataset import World, days_ago
 from tiering import errors
 from tiering.access import OHLCV, PREFS, PRICE, QUOTE, SESSION, TicketState
 from tiering.access.plan.keys import Key, Kind

@@ -25,8 +25,8 @@ from redis.exceptions import RedisError
 
 from tests.access.registers import Operation, explain
 from tests.access.test_client import configuration
-from tests.access.world import client, installed, run, until_values_are_taken
-from tests.wait import wait_until
+from tests.support.setups.access_client import client, installed, run, until_values_are_taken
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import PREFS, SESSION, Access
 from tiering.access import rebalance as sessions

@@ -19,8 +19,8 @@ from redis import Redis
 
 from tests.access.registers import Operation, explain
 from tests.access.test_client import configuration
-from tests.access.world import OneRedis, client, installed, one_redis, run, until_values_are_taken
-from tests.wait import eventually
+from tests.support.setups.access_client import OneRedis, client, installed, one_redis, run, until_values_are_taken
+from tests.support.wait import eventually
 from tiering import errors
 from tiering.access import PREFS, Access
 from tiering.access.stores.cache.client import CacheClient

@@ -14,8 +14,17 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from redis import Redis
 
-from tests.access.world import TODAY, OneRedis, bar, client, installed, one_redis, run, until_values_are_taken
-from tests.text.difficult import covers
+from tests.support.difficult import covers
+from tests.support.setups.access_client import (
+    TODAY,
+    OneRedis,
+    bar,
+    client,
+    installed,
+    one_redis,
+    run,
+    until_values_are_taken,
+)
 from tiering import errors
 from tiering.access import PREFS, QUOTE, Access
 from tiering.access.watch import HEAT_NAME

@@ -15,10 +15,10 @@ import pytest
 from pydantic import SecretStr
 
 from tests.access.test_client import configuration
-from tests.access.world import EASY, TODAY, OneRedis, bar, client, installed, one_redis, run
 from tests.faults.access.kills import carry_out
 from tests.faults.access.writer import BEHIND
-from tests.wait import eventually
+from tests.support.setups.access_client import EASY, TODAY, OneRedis, bar, client, installed, one_redis, run
+from tests.support.wait import eventually
 from tiering import errors
 from tiering.access import PREFS, QUOTE, SESSION, Access, Budgets, Key
 from tiering.access.stores.breaker import BreakerState
@@ -254,7 +254,7 @@ def test_no_server_at_all(settings: Settings) -> None:
     lost = settings.model_copy(update={**nowhere, "warm_pg_url": nowhere["hot_pg_url"]})
 
     async def work() -> None:
-        from tests.lifecycle.world import POLICIES
+        from tests.support.setups.table_dataset import POLICIES
         from tiering.access import open_access
         from tiering.policy.parser import parse_policies
 

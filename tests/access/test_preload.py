@@ -15,8 +15,8 @@ import pytest
 from sklearn.ensemble import HistGradientBoostingClassifier
 
 from tests.access.desk import Day, Desk
-from tests.access.world import one_redis
-from tests.lifecycle.world import POLICIES
+from tests.support.setups.access_client import one_redis
+from tests.support.setups.table_dataset import POLICIES
 from tiering import errors
 from tiering.access.plan.calendars import ZONES
 from tiering.access.preload import fit as preload_fit

@@ -12,8 +12,8 @@ from psycopg2 import sql
 from pydantic import SecretStr
 from pymongo import MongoClient
 
-from tests.access.world import TODAY, client, installed, run
-from tests.lifecycle.world import World, days_ago
+from tests.support.setups.access_client import TODAY, client, installed, run
+from tests.support.setups.table_dataset import World, days_ago
 from tiering.access import Access
 from tiering.access.read.documents import documents_where
 from tiering.access.read.ranges import make_range

@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import SecretStr
 
-from tests.access.world import EASY
-from tests.stores.faulty_proxy import FaultyProxy
-from tests.together.installation import NOW, Installation, days_ago
+from tests.support.servers.faulty_proxy import FaultyProxy
+from tests.support.setups.access_client import EASY
+from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering.access import open_sync_access
 from tiering.access.directory import UnitLocation
 from tiering.access.read.ranges import RangeQuery, steps

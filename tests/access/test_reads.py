@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.access.world import OneRedis, client, installed, one_redis, run
+from tests.support.setups.access_client import OneRedis, client, installed, one_redis, run
 from tiering.access import INFERENCE, NEWS, SESSION, TECH, Access, reading_as
 from tiering.access.plan.keys import READER
 from tiering.access.plan.sessions import keys_of

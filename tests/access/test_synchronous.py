@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
-from tests.access.world import EASY, bar, installed
+from tests.support.setups.access_client import EASY, bar, installed
 from tiering import errors
 from tiering.access import INFERENCE, SESSION, SyncAccess, open_sync_access, reading_as
 from tiering.access.read.read_log import _reader

@@ -11,9 +11,9 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis
 
-from tests.access.world import OneRedis, bar, client, installed, one_redis, run
 from tests.cli.test_commands import environment
-from tests.lifecycle.world import POLICIES, World
+from tests.support.setups.access_client import OneRedis, bar, client, installed, one_redis, run
+from tests.support.setups.table_dataset import POLICIES, World
 from tiering import errors
 from tiering.access import OHLCV, PREFS, PRICE, QUOTE, WATCHLIST, Access, Key
 from tiering.access.plan.calendars import local_date

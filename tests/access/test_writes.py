@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from pydantic import SecretStr
 
-from tests.access.world import TODAY, bar, client, installed, run
-from tests.lifecycle.world import World, days_ago
+from tests.support.setups.access_client import TODAY, bar, client, installed, run
+from tests.support.setups.table_dataset import World, days_ago
 from tiering import errors
 from tiering.access import Access
 from tiering.access.stores.journal.segments import read_segment

@@ -17,9 +17,9 @@ import bson
 import pytest
 from pydantic import SecretStr
 
-from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.stores.objects.directory import DirectoryObjects
-from tests.wait import wait_until
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup import lease as backup_lease
 from tiering.backup.catalogue import Catalogue, new_backup_id

@@ -10,9 +10,9 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis
 
-from tests.lifecycle.world import POLICIES, open_world
-from tests.stores.objects.directory import DirectoryObjects
-from tests.together.installation import Installation
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.setups.installation import Installation
+from tests.support.setups.table_dataset import POLICIES, open_world
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from pydantic import SecretStr
 
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
 from tiering import errors
 from tiering.backup import retention as sweep_backups
 from tiering.backup.catalogue import Catalogue

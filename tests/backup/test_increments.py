@@ -12,8 +12,8 @@ from pathlib import Path
 import psycopg2
 import pytest
 
-from tests.backup.postgres_world import DATABASE, MEMORY, PgWorld, open_world
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.setups.postgres_backup import DATABASE, MEMORY, PgWorld, open_world
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.stores.postgres.incremental import SentBlocks, regrown_blocks
 from tiering.errors import CorruptCopy

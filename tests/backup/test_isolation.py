@@ -16,9 +16,9 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.backup.postgres_world import DATABASE, SOURCE, PgWorld, open_world
-from tests.stores.objects.directory import DirectoryObjects
-from tests.wait import wait_until
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.setups.postgres_backup import DATABASE, SOURCE, PgWorld, open_world
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.interface import RestoreRequest
 from tiering.backup.postgres.wal.fetch import fetch

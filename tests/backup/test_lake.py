@@ -17,9 +17,9 @@ from typing import IO
 import pytest
 from pydantic import SecretStr
 
-from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.lifecycle.world import World, days_ago, open_world
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
+from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, mirror
 from tiering.backup.lake import restore as restore_lake

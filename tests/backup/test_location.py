@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.stores.objects.contract_objects import fetched, put
-from tests.together.installation import Installation
+from tests.support.setups.installation import Installation
 from tiering.backup import location
 from tiering.embedded import Stack
 from tiering.embedded.scratch.servers import scratch_objects

@@ -13,7 +13,7 @@ from pydantic import SecretStr
 
 from tests.backup.plan.histories import PG, make_history, restorable
 from tests.backup.plan.test_retention import kept_of, plan_of
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import read_back

@@ -19,8 +19,8 @@ from pymongo import MongoClient
 from tests.faults.recovery import mongo_pitr, mongo_rpo
 from tests.faults.recovery.mongo_load import Load, differences, state_of
 from tests.faults.recovery.mongo_pitr import Archiver
-from tests.stores.objects.directory import DirectoryObjects
-from tests.wait import wait_until
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo import oplog

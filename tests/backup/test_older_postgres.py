@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import psycopg2
 import pytest
 
-from tests.backup.postgres_world import KEY, MEMORY, PgWorld
-from tests.older_postgres import MAJORS, older_postgres
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.servers.older_postgres import MAJORS, older_postgres
+from tests.support.setups.postgres_backup import KEY, MEMORY, PgWorld
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind, parse_target

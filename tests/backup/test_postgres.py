@@ -17,9 +17,9 @@ from typing import IO
 import numpy as np
 import pytest
 
-from tests.backup.postgres_world import KEY, OTHER_KEY, SOURCE, Entry, PgWorld, open_world
-from tests.stores.objects.directory import DirectoryObjects
-from tests.wait import wait_until
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.setups.postgres_backup import KEY, OTHER_KEY, SOURCE, Entry, PgWorld, open_world
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind, parse_target

@@ -15,8 +15,8 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis, RedisCluster
 
-from tests.stores.objects.directory import DirectoryObjects
-from tests.wait import wait_until
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.redis import restore as restore_redis

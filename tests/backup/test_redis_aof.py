@@ -16,7 +16,7 @@ from redis import Redis, RedisCluster
 from redis.exceptions import ResponseError
 
 from tests.backup.test_redis import SEED, catalogue, cluster, contents, fill
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.redis import restore as restore_redis

@@ -15,7 +15,7 @@ from pydantic import SecretStr
 from redis import Redis, RedisCluster
 from redis.exceptions import ConnectionError as NotUp
 
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.stores.redis import keys
 from tiering.backup.stores.redis.by_type import PART

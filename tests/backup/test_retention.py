@@ -18,8 +18,8 @@ from pydantic import SecretStr
 import tiering.sql
 from tests.backup.plan.histories import History, make_history
 from tests.backup.plan.test_retention import check_moments
-from tests.fakes import Tripwire, Wired
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.fakes import Tripwire, Wired
 from tiering.backup import retention as sweep_backups
 from tiering.backup.catalogue import Catalogue, mirror, new_backup_id
 from tiering.backup.clock import ClockRecords

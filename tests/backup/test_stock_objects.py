@@ -15,8 +15,8 @@ import pytest
 import redis
 from pydantic import SecretStr
 
-from tests.together.installation import Installation
-from tests.wait import wait_until
+from tests.support.setups.installation import Installation
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 
 pytestmark = pytest.mark.slow

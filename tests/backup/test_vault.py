@@ -16,7 +16,7 @@ import pyarrow as pa
 import pytest
 from pydantic import SecretStr
 
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
 from tiering import errors
 from tiering.backup.vault.encrypted import FRAME_BYTES, PART_BYTES, Keyring, Vault
 

@@ -14,7 +14,7 @@ from pydantic import SecretStr
 
 import tiering.sql
 from tests.cli.test_commands import environment
-from tests.wait import run_program
+from tests.support.wait import run_program
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer

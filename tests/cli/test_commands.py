@@ -15,8 +15,8 @@ import pytest
 from pydantic import SecretStr
 from pyiceberg.catalog.sql import SqlCatalog
 
-from tests.lifecycle.world import POLICIES
-from tests.wait import run_program
+from tests.support.setups.table_dataset import POLICIES
+from tests.support.wait import run_program
 from tiering.cli.main import main
 from tiering.lifecycle import api as lifecycle
 from tiering.model import Transition

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.cli.reference import examples_of, is_runnable, walk
-from tests.wait import run_program
+from tests.support.wait import run_program
 from tiering.cli.commands import COMMANDS, SECTIONS, run
 
 ROOT = Path(__file__).parents[2]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.test_commands import AT, POLICIES, Run, environment, run  # noqa: F401 - a fixture
-from tests.wait import run_program
+from tests.support.wait import run_program
 from tiering.settings import Settings
 
 NEVER = {"prefect", "great_expectations", "pandas", "pyarrow", "pyiceberg", "duckdb", "sqlalchemy", "numpy", "numba"}

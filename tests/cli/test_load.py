@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.cli.test_commands import Run, document, run  # noqa: F401 - a fixture
-from tests.text.difficult import TEXTS, acting, covers, squeezed
+from tests.support.difficult import TEXTS, acting, covers, squeezed
 from tiering.model.text import lines
 
 SAMPLES = Path(__file__).parents[1] / "ingest" / "files" / "samples"

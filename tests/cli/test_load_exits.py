@@ -10,8 +10,8 @@ import sys
 import psycopg2
 import pytest
 
-from tests.together.installation import Installation
-from tests.wait import wait_until
+from tests.support.setups.installation import Installation
+from tests.support.wait import wait_until
 from tiering.ingest.files.text import BLOCK_BYTES
 
 HEADER = b"symbol,market,timeframe,ts,close,source\n"

@@ -8,9 +8,9 @@ from subprocess import PIPE, Popen
 
 import pytest
 
-from tests.lifecycle.world import own_policies
 from tests.runbooks.pages import Shell, follows
-from tests.together.installation import NOW, Installation, days_ago
+from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.table_dataset import own_policies
 from tiering.model.watched import Series
 from tiering.monitor.data import collect_data
 from tiering.monitor.plan.alerts import evaluate, firing

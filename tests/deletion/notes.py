@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from tests.together.installation import Installation
+from tests.support.setups.installation import Installation
 
 TABLE, DOCUMENTS = DATASETS = ("visits", "comments")
 HOT, WARM, COMPRESSED, COLD, OLDER = 0, 12, 22, 40, 41

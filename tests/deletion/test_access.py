@@ -5,7 +5,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.deletion.notes import COLD, DATASETS, DOCUMENTS, HOT, TABLE, WARM, Notes, time_of
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import LATEST, open_sync_access
 

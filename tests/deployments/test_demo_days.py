@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from tests.deployments.test_demo import DAYS, FIRST, check_story, instants
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 
 pytestmark = pytest.mark.slow
 

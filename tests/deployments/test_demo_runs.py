@@ -20,7 +20,7 @@ from deployments import bringup
 from deployments.demo import bars
 from deployments.demo.report import Broken
 from tests.embedded.test_interrupts import left_in
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 
 
 def tiering(directory: Path, *arguments: str) -> str:

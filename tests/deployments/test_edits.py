@@ -6,8 +6,8 @@ import random
 import pytest
 
 from tests.deployments.projects import PROJECT, PROTECTED, RELEASES, SHIPPED, TELEMETRY, by_name, crons, load, released
-from tests.seeds import choose_seed
-from tests.text.difficult import TEXTS, covers
+from tests.support.difficult import TEXTS, covers
+from tests.support.seeds import choose_seed
 from tiering.cli.commands import run
 from tiering.errors import SettingsError
 

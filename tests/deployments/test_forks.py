@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.wait import run_program
+from tests.support.wait import run_program
 
 pytestmark = pytest.mark.slow
 
@@ -19,7 +19,7 @@ validator = BatchValidator([{"type": "expect_column_values_to_not_be_null", "kwa
 validator.add(pyarrow.record_batch({"size": [1]}))
 assert validator.results()[0]["success"]
 """
-CAMPAIGN = "from tests.children import share_no_lock_with_forks; share_no_lock_with_forks()" + CHECKPOINT
+CAMPAIGN = "from tests.support.children import share_no_lock_with_forks; share_no_lock_with_forks()" + CHECKPOINT
 INSPECT = """
 import threading
 shared = [line for line in open("/proc/self/maps") if line.split()[1] == "rw-s"]

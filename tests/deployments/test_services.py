@@ -9,7 +9,7 @@ import pytest
 from deployments.runtime.memory import clean_file_mappings
 from deployments.runtime.services import NAMES, make_service, supervise
 from tests.deployments.projects import PROTECTED, SHIPPED
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering.errors import StoreUnavailable
 from tiering.service import Service
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from deployments.runtime.systemd import write_unit
-from tests.wait import run_program
+from tests.support.wait import run_program
 from tiering.errors import BadArgument
 from tiering.launch import command_of
 

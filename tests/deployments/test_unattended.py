@@ -13,8 +13,8 @@ import pytest
 from deployments import bringup
 from deployments.runs import reconcile
 from deployments.runtime.lost_runs import SILENCE_MAX, LostRuns
-from tests.deployments.shared_server import add_run
 from tests.faults.power_cuts import TO_COLD, TO_WARM, installed
+from tests.support.servers.shared_prefect import add_run
 from tiering.embedded.processes import ServerCommand, is_running, spawn, stop
 from tiering.launch import command_of
 

@@ -21,10 +21,10 @@ from prefect.workers.process import ProcessWorker
 from deployments import apply, bringup
 from deployments.runs import reconcile
 from tests.deployments.projects import PROTECTED, SETTINGS
-from tests.deployments.shared_server import LOGIN, Shared, add_deployment, add_other_project, add_run, add_secret
-from tests.flows.world import PROJECT, environment
-from tests.prefect_server import serve
-from tests.wait import wait_until
+from tests.support.servers.prefect_server import serve
+from tests.support.servers.shared_prefect import LOGIN, Shared, add_deployment, add_other_project, add_run, add_secret
+from tests.support.setups.flow_runs import PROJECT, environment
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import ServerCommand, spawn, stop
 from tiering.embedded.state import env_line

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.bench.flow.runs import Api
+from benchmarks.flow.runs import Api
 from tiering.embedded import Stack
 from tiering.embedded.processes import find_descendants
 from tiering.embedded.state import StackState

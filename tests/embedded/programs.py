@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from tests.access.world import client
-from tests.wait import wait_until
+from tests.support.setups.access_client import client
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import SESSION
 from tiering.settings import Settings, load_settings

@@ -20,13 +20,13 @@ from typing import Any
 
 import pytest
 
+from benchmarks.flow.runs import Api
 from deployments import bringup
-from tests.bench.flow.runs import Api
 from tests.embedded.canary import cores, leaks, secrets_of
 from tests.embedded.programs import running_programs
 from tests.embedded.stranger import as_stranger, open_files, open_ports, ports_of
-from tests.seeds import choose_seed
-from tests.wait import wait_until
+from tests.support.seeds import choose_seed
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.postgres.wal.watch import check_wal_archive

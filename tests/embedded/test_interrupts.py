@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.seeds import choose_seed
-from tests.wait import wait_until
+from tests.support.seeds import choose_seed
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 
 pytestmark = pytest.mark.slow
@@ -106,7 +106,7 @@ def test_closed_stdout_leaves_no_server(tmp_path: Path) -> None:
 
 
 def test_a_terminated_bench_leaves_no_server(tmp_path: Path) -> None:
-    with start(tmp_path, "tests.bench", "--quick", "--only", "export_rows_per_s") as bench:
+    with start(tmp_path, "benchmarks", "--quick", "--only", "export_rows_per_s") as bench:
         assert bench.stdout
         wait_until(lambda: len(left_in(tmp_path)) > 2 or bench.poll() is not None, "its first servers")
         bench.terminate()

@@ -19,8 +19,8 @@ from bson.raw_bson import DEFAULT_RAW_BSON_OPTIONS
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
-from tests.seeds import choose_seed
-from tests.wait import run_program, wait_until
+from tests.support.seeds import choose_seed
+from tests.support.wait import run_program, wait_until
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_secantus
 from tiering.embedded.errors import StackError

@@ -9,7 +9,7 @@ import pytest
 from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.mongo import EmbeddedMongo
 from tiering.embedded.processes import spawn, wait_ready

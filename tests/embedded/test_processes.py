@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.wait import run_program, wait_until
+from tests.support.wait import run_program, wait_until
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port, is_port_free, keep_port
 from tiering.embedded.processes import (

@@ -14,8 +14,8 @@ from typing import Any
 import psycopg2
 import pytest
 
-from tests.children import DONE, GO, Child
-from tests.wait import wait_until
+from tests.support.children import DONE, GO, Child
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.postgres import EmbeddedPostgres
 from tiering.embedded.processes import find_server, is_running

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from tests.embedded.programs import running_programs
-from tests.wait import run_program, wait_until
+from tests.support.wait import run_program, wait_until
 from tiering.embedded import SERVICES, Stack
 
 STEPS = ("drawn", "written")

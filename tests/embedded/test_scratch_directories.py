@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from tests.wait import run_program
+from tests.support.wait import run_program
 from tiering.embedded.processes import is_running
 from tiering.embedded.scratch.directories import remove_abandoned, scratch_directory
 from tiering.embedded.scratch.servers import scratch_s3

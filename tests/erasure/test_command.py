@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tests.cli.test_commands import environment
-from tests.erasure.erase_world import PERSON, open_people
-from tests.lifecycle.world import NOW, days_ago
+from tests.support.setups.personal_data import PERSON, open_people
+from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.cli.main import main
 from tiering.settings import Settings
 

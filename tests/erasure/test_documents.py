@@ -9,9 +9,9 @@ import pytest
 from pydantic import SecretStr
 from redis import RedisCluster
 
-from tests.erasure.erase_world import NEIGHBOUR, PERSON, open_people
-from tests.lifecycle.documents.document_world import open_documents
-from tests.lifecycle.world import NOW, days_ago
+from tests.support.setups.document_dataset import open_documents
+from tests.support.setups.personal_data import NEIGHBOUR, PERSON, open_people
+from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.access import SESSION
 from tiering.erasure.api import erase, plan_erasure, verify
 from tiering.erasure.plan import DataSubject

@@ -7,10 +7,10 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from tests.children import DONE, GO, kill_after
-from tests.erasure.erase_world import PERSON, fill, open_people
-from tests.lifecycle.world import NOW
-from tests.seeds import choose_seed
+from tests.support.children import DONE, GO, kill_after
+from tests.support.seeds import choose_seed
+from tests.support.setups.personal_data import PERSON, fill, open_people
+from tests.support.setups.table_dataset import NOW
 from tiering.erasure.api import erase, plan_erasure
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle.compliance.audit import check_chain

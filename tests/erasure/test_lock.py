@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 import pytest
 from botocore.exceptions import ClientError
 
-from tests.erasure.erase_world import PERSON, People, open_people
-from tests.lifecycle.world import NOW, days_ago
+from tests.support.setups.personal_data import PERSON, People, open_people
+from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase
 from tiering.erasure.plan import DataSubject, ErasureRefused

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.erasure.erase_world import NEIGHBOUR, PERSON, People, fill, open_people
-from tests.lifecycle.world import NOW, days_ago
+from tests.support.setups.personal_data import NEIGHBOUR, PERSON, People, fill, open_people
+from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase, plan_erasure, verify
 from tiering.erasure.plan import DataSubject, ErasureRefused

@@ -10,10 +10,8 @@ from datetime import timedelta
 import pytest
 from redis import RedisCluster
 
-from tests.erasure import erase_world
-from tests.together import undone
-from tests.together.installation import NOW, Installation, days_ago
-from tests.together.people import (
+from tests.support import undone
+from tests.support.people import (
     OTHER,
     PERSON,
     add_activity,
@@ -24,6 +22,8 @@ from tests.together.people import (
     rows_of,
     stored_rows,
 )
+from tests.support.setups import personal_data
+from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering.access.plan.sessions import user_key
 from tiering.context import load_policies
 from tiering.erasure import api
@@ -92,11 +92,11 @@ def test_restored_rows_are_erased_again_and_later_ones_stay(site):
 @pytest.mark.slow
 def test_later_rows_stay_in_warm_compressed_and_cold_units(fresh_settings):
     """The erasure falls within each unit, and an import then brings back the rows from before it."""
-    with erase_world.open_people(fresh_settings) as people:
+    with personal_data.open_people(fresh_settings) as people:
         stores = people.stores
-        people.insert(erase_world.NOW, users=2)
+        people.insert(personal_data.NOW, users=2)
         for days, expected in ((800, 2), (300, 4), (40, 6)):
-            day, who = erase_world.days_ago(days), f"returning-{days}"
+            day, who = personal_data.days_ago(days), f"returning-{days}"
             api.erase(stores, DataSubject(who), "request", "test", day + timedelta(minutes=30))
             with stores.hot.transaction("insert", "rows") as connection:
                 for minutes in (10, 30, 31, 50):

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from tests.together import undone
-from tests.together.installation import NOW, Installation, days_ago
-from tests.together.people import OTHER, PERSON, add_activity, erase
+from tests.support import undone
+from tests.support.people import OTHER, PERSON, add_activity, erase
+from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering.context import opened
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from tests.faults.campaign import ROUND_KILLS, Campaign, Tally
 from tests.faults.grounds import GROUNDS, warm_up
-from tests.interrupts import run_interruptible
-from tests.logins import make_logins_cheap
+from tests.support.interrupts import run_interruptible
+from tests.support.logins import make_logins_cheap
 from tiering.embedded import Stack
 
 OUT = Path(__file__).parents[2] / "build" / "faults.json"

@@ -24,11 +24,11 @@ from typing import Any
 
 from tests.faults.rows import OUT, merge
 from tests.faults.verdict import Verdict
-from tests.ingest.platform.adoption import Adoption, open_adoption, quiet
-from tests.ingest.platform.platform_database import AGGREGATED, HOURS, LATE, identity
-from tests.interrupts import run_interruptible
-from tests.lifecycle.world import POLICIES
 from tests.originals.contents import contents
+from tests.support.interrupts import run_interruptible
+from tests.support.setups.adoption import Adoption, open_adoption, quiet
+from tests.support.setups.platform_database import AGGREGATED, HOURS, LATE, identity
+from tests.support.setups.table_dataset import POLICIES
 from tiering.embedded import Stack
 from tiering.ingest.platform import api
 from tiering.ingest.platform.api import follow_once, go_back, switch

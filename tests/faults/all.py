@@ -15,8 +15,8 @@ from functools import partial
 from pathlib import Path
 
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_interruptible
 from tests.runner.groups import CPU_SECONDS_MAX, FULL, FULL_CPU_SECONDS_MAX, SMALL, Result, Run, describe_cost, say
+from tests.support.interrupts import run_interruptible
 
 KILLS = 1000
 STORY_DAYS = 3 * 365 + 1

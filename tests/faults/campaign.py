@@ -14,12 +14,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from tests.fakes import AFTER
 from tests.faults import mover
 from tests.faults.coverage import Coverage, Kind
 from tests.faults.mover import Job, Outcome
 from tests.faults.ports import Ground, GroundKind
 from tests.faults.verdict import Verdict
+from tests.support.fakes import AFTER
 from tiering.embedded import Stack
 from tiering.model import Transition
 

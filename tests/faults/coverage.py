@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from tests.fakes import AFTER, BEFORE
+from tests.support.fakes import AFTER, BEFORE
 
 TRIES_ANYWHERE = 4
 """After this, a kind is also targeted on a fresh ground, because some calls happen only once per ground."""

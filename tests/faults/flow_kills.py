@@ -24,13 +24,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from benchmarks.flow.runs import Api, install_history
 from deployments import bringup
 from deployments.demo import data as history
 from deployments.runs import reconcile
-from tests.bench.flow.runs import Api, install_history
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_interruptible
-from tests.wait import wait_until
+from tests.support.interrupts import run_interruptible
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import ProcessIdentity, find_descendants, is_running, read_start
 from tiering.policy.parser import parse_policies

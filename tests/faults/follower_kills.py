@@ -14,7 +14,7 @@ from tests.faults.campaign import Campaign
 from tests.faults.grounds import warm_up
 from tests.faults.rows import OUT, merge
 from tests.faults.tables.followers import GROUND
-from tests.interrupts import run_interruptible
+from tests.support.interrupts import run_interruptible
 from tiering.embedded import Stack
 
 ROUND_KILLS = 40

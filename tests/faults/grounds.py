@@ -5,11 +5,11 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
-from tests.children import share_no_lock_with_forks
 from tests.faults.documents import grounds
 from tests.faults.files import grounds as files
 from tests.faults.ports import GroundKind
 from tests.faults.tables import grounds as bars
+from tests.support.children import share_no_lock_with_forks
 from tiering import kernels
 from tiering.embedded import Stack
 from tiering.stores.objects.s3 import S3Objects

@@ -21,7 +21,7 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_interruptible
+from tests.support.interrupts import run_interruptible
 from tiering.embedded import Stack
 from tiering.regions.mirror import OWN, BucketMirror, BucketPair
 from tiering.stores.objects.inventory import DifferenceKind

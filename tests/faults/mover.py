@@ -23,10 +23,10 @@ from typing import Any, NoReturn
 
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_random_exponential
 
-from tests.fakes import Tripwire, kill_self, wired_databases
 from tests.faults.coverage import RareCalls
 from tests.faults.recovery.mongo_wire import mongo_through_wire
 from tests.faults.wire import through_wire, wire_s3
+from tests.support.fakes import Tripwire, kill_self, wired_databases
 from tiering import errors
 from tiering.embedded.progress import POLL_SECONDS, WaitProgress
 from tiering.lifecycle import api as lifecycle

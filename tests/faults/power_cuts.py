@@ -26,9 +26,9 @@ import pymongo
 from deployments import bringup
 from deployments.runs import find_leaked_slots, read_runs
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_interruptible
-from tests.together.installation import Installation
-from tests.wait import IDLE_SECONDS_MAX, run_program
+from tests.support.interrupts import run_interruptible
+from tests.support.setups.installation import Installation
+from tests.support.wait import IDLE_SECONDS_MAX, run_program
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.vault.opening import vault_of
 from tiering.embedded import Stack
@@ -101,7 +101,7 @@ class CrashSite(Installation):
         return done
 
     def wait_until(self, test: Callable[[], object], what: str) -> None:
-        """Like `tests.wait.wait_until`, but count the work of the stack's processes, which are not our descendants."""
+        """Like `tests.support.wait.wait_until`, but count the work of the stack's processes, which are not our descendants."""
 
         def pids() -> list[int]:
             processes = [*self.stack.state.processes().values(), self.stack.state.supervisor()]

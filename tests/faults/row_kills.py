@@ -24,9 +24,9 @@ from tests.faults.rows import OUT, merge
 from tests.history.kill import run_killed
 from tests.history.runner import say, shared_stack
 from tests.history.shared_world import SharedWorld
-from tests.interrupts import run_interruptible
-from tests.lifecycle.rows.shop import FAMILY, POLICY, TABLES, Shop, write_suite
-from tests.together.installation import NOW
+from tests.support.interrupts import run_interruptible
+from tests.support.setups.installation import NOW
+from tests.support.setups.shop import FAMILY, POLICY, TABLES, Shop, write_suite
 
 COMPARED = {
     "orders": "number, customer, buyer, total, doubled, created_at::text",

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.fakes import AFTER, BEFORE, Tripwire
 from tests.faults.coverage import TRIES_UNTIL_RARE, Coverage, Kind
-from tests.seeds import choose_seed
-from tests.wait import run_program
+from tests.support.fakes import AFTER, BEFORE, Tripwire
+from tests.support.seeds import choose_seed
+from tests.support.wait import run_program
 
 ROUND_KILLS = 8
 KILLS = 34

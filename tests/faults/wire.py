@@ -20,7 +20,7 @@ from urllib.parse import urlsplit, urlunsplit
 
 from pydantic import SecretStr
 
-from tests.fakes import Tripwire
+from tests.support.fakes import Tripwire
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import distributed
 
-from tests.flows.world import PROJECT
+from tests.support.setups.flow_runs import PROJECT
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop
 

@@ -15,9 +15,9 @@ from prefect.settings import (
     temporary_settings,
 )
 
-from tests.flows.world import environment
-from tests.lifecycle.world import World, open_world
-from tests.prefect_server import serve
+from tests.support.servers.prefect_server import serve
+from tests.support.setups.flow_runs import environment
+from tests.support.setups.table_dataset import World, open_world
 from tiering.embedded import Stack
 from tiering.settings import Settings
 

@@ -11,8 +11,8 @@ from typing import Any
 from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.objects import State
 
-from tests.flows.world import PROJECT, phrase_of, read_form, submit_form
-from tests.wait import wait_until
+from tests.support.setups.flow_runs import PROJECT, phrase_of, read_form, submit_form
+from tests.support.wait import wait_until
 from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop
 
 QUEUE = "approvals"

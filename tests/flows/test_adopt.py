@@ -10,9 +10,9 @@ import pytest
 from prefect.client.schemas.objects import State
 
 from flows.adopt import adopt
-from tests.flows.world import artifact, environment, failed_tasks
-from tests.ingest.platform.adoption import Adoption, assert_migrated, open_adoption
-from tests.ingest.platform.platform_database import LATE
+from tests.support.setups.adoption import Adoption, assert_migrated, open_adoption
+from tests.support.setups.flow_runs import artifact, environment, failed_tasks
+from tests.support.setups.platform_database import LATE
 from tiering.ingest.platform.plan.routes import is_volatile
 from tiering.originals.store import writing
 from tiering.settings import Settings

@@ -21,12 +21,12 @@ from deployments.runtime.first_backups import FirstBackups, schedule_first_backu
 from flows.backup import backup
 from flows.lifecycle import hot_to_warm
 from tasks.drill import send_notification
-from tests.deployments.shared_server import add_deployment
-from tests.flows.world import PROJECT, run
-from tests.lifecycle.world import World, days_ago
-from tests.prefect_server import serve
 from tests.recovery.test_notify import http_receiver
-from tests.wait import wait_until
+from tests.support.servers.prefect_server import serve
+from tests.support.servers.shared_prefect import add_deployment
+from tests.support.setups.flow_runs import PROJECT, run
+from tests.support.setups.table_dataset import World, days_ago
+from tests.support.wait import wait_until
 from tiering.backup import api as backups
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from flows.scaling import autoscale
-from tests.flows.world import run
-from tests.lifecycle.world import POLICIES, World
+from tests.support.setups.flow_runs import run
+from tests.support.setups.table_dataset import POLICIES, World
 from tiering.embedded import Stack
 
 pytestmark = pytest.mark.slow

@@ -15,8 +15,8 @@ from pydantic import SecretStr
 import tiering.sql
 from flows.backup import backup, backup_retention, log_gaps
 from flows.drill import dr_drill
-from tests.flows.world import artifact, environment, failed_tasks, task_runs
-from tests.stores.faulty_proxy import FaultyProxy
+from tests.support.servers.faulty_proxy import FaultyProxy
+from tests.support.setups.flow_runs import artifact, environment, failed_tasks, task_runs
 from tiering.backup.catalogue import Catalogue, mirror
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.vault.encrypted import Keyring, Vault

@@ -11,7 +11,7 @@ from prefect.client.orchestration import SyncPrefectClient, get_client
 
 from deployments.runtime import backup_queue
 from tests.deployments.test_prefect_yaml import DEPLOYMENTS
-from tests.flows.world import PROJECT
+from tests.support.setups.flow_runs import PROJECT
 from tiering.embedded.processes import inherited_environment
 from tiering.launch import command_of
 

@@ -22,9 +22,9 @@ from prefect.states import AwaitingRetry, Scheduled
 from flows.drill import dr_drill, recover
 from tests.faults.recovery.drills import copied_bucket
 from tests.flows.late_approval import approve_late
-from tests.flows.world import answered, artifact, environment, failed_tasks, upstream_tasks
-from tests.recovery.drill_world import POLICIES, DrillWorld, open_drill_world
-from tests.wait import wait_until
+from tests.support.setups.drill import POLICIES, DrillWorld, open_drill_world
+from tests.support.setups.flow_runs import answered, artifact, environment, failed_tasks, upstream_tasks
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.erasure.api import reapply

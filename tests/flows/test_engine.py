@@ -28,9 +28,9 @@ from deployments.engine import SLOW_START, SOCKET, connect, has_fork_server
 from deployments.runtime.forks import listen
 from deployments.runtime.lateness import skip_if_superseded
 from tests.flows.test_worker import applied, client, resting, state_type
-from tests.flows.world import PROJECT, environment
-from tests.lifecycle.world import NOW, World, days_ago
-from tests.wait import wait_until
+from tests.support.setups.flow_runs import PROJECT, environment
+from tests.support.setups.table_dataset import NOW, World, days_ago
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import (
     ProcessIdentity,

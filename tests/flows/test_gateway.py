@@ -7,10 +7,10 @@ import json
 import pytest
 
 from flows.gateway import trim
-from tests.flows.world import environment
 from tests.gateway.shapes import fill
-from tests.gateway.world import APP, BARS, NOW, World
-from tests.wait import wait_until
+from tests.support.setups.flow_runs import environment
+from tests.support.setups.gateway import APP, BARS, NOW, World
+from tests.support.wait import wait_until
 from tiering.cli.commands import run
 from tiering.model.watched import Series
 from tiering.monitor.api import open_targets

@@ -18,8 +18,8 @@ from pydantic import SecretStr
 from flows.lifecycle import archive, compress, expire, hot_to_warm, warm_to_cold
 from flows.sweep import sweep
 from tasks.public import flow_result
-from tests.flows.world import artifact, ask, environment, refuse_unit, run, states
-from tests.lifecycle.world import NOW, World, days_ago
+from tests.support.setups.flow_runs import artifact, ask, environment, refuse_unit, run, states
+from tests.support.setups.table_dataset import NOW, World, days_ago
 from tiering.ingest.seed.api import SeedScale, seed
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install

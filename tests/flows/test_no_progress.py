@@ -14,10 +14,10 @@ from flows.lifecycle import hot_to_warm
 from tasks.lifecycle import sweep_copies
 from tests.flows.test_engine import ENDS, forks_of, processes
 from tests.flows.test_worker import applied, client, resting
-from tests.flows.world import run, states, task_runs
-from tests.lifecycle.world import NOW, days_ago
-from tests.stores.faulty_proxy import FaultyProxy
-from tests.wait import wait_until
+from tests.support.servers.faulty_proxy import FaultyProxy
+from tests.support.setups.flow_runs import run, states, task_runs
+from tests.support.setups.table_dataset import NOW, days_ago
+from tests.support.wait import wait_until
 from tiering.errors import NoProgress
 from tiering.model import Transition
 from tiering.stores.postgres.connection import execute

@@ -14,9 +14,9 @@ from prefect.client.orchestration import get_client
 from prefect.task_runners import ThreadPoolTaskRunner
 
 from tasks.public import load_file, move_range, run_checkpoint
-from tests.flows.world import PROJECT, refuse_unit, states
-from tests.lifecycle.world import NOW, days_ago
-from tests.wait import run_program, wait_until
+from tests.support.setups.flow_runs import PROJECT, refuse_unit, states
+from tests.support.setups.table_dataset import NOW, days_ago
+from tests.support.wait import run_program, wait_until
 from tiering import errors
 from tiering.model import Transition
 

@@ -11,8 +11,8 @@ from redis import RedisCluster
 
 from flows.lifecycle import hot_to_warm
 from flows.placement import placement
-from tests.flows.world import artifact, ask, run
-from tests.lifecycle.world import NOW, World, days_ago
+from tests.support.setups.flow_runs import artifact, ask, run
+from tests.support.setups.table_dataset import NOW, World, days_ago
 from tiering.stores.postgres.connection import execute
 from tiering.stores.redis.heat import HeatCounters, HeatTouch
 

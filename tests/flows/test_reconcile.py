@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from flows.reconcile import reconcile
-from tests.flows.world import artifact, failed_tasks, run
-from tests.lifecycle.world import World, days_ago
+from tests.support.setups.flow_runs import artifact, failed_tasks, run
+from tests.support.setups.table_dataset import World, days_ago
 from tiering.model import Transition
 
 pytestmark = pytest.mark.slow

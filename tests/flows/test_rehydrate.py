@@ -7,8 +7,8 @@ import pytest
 from flows.compact import compact
 from flows.lifecycle import hot_to_warm, warm_to_cold
 from flows.rehydrate import rehydrate
-from tests.flows.world import artifact, ask, run
-from tests.lifecycle.world import World, days_ago
+from tests.support.setups.flow_runs import artifact, ask, run
+from tests.support.setups.table_dataset import World, days_ago
 
 pytestmark = pytest.mark.slow
 

@@ -16,10 +16,10 @@ from pydantic import SecretStr
 from flows.lifecycle import archive
 from flows.restores import rehydrate_objects
 from tasks.restores import AVAILABLE_EVENT
-from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.flows.world import artifact, environment
-from tests.lifecycle.file_world import POLICIES, Files
-from tests.wait import wait_until
+from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
+from tests.support.setups.file_dataset import POLICIES, Files
+from tests.support.setups.flow_runs import artifact, environment
+from tests.support.wait import wait_until
 from tiering.cli.main import main
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import files as ops

@@ -6,7 +6,7 @@ import pytest
 
 from deployments.derive import wanted_document
 from tests.deployments.projects import SHIPPED, TELEMETRY, by_name
-from tests.flows.world import environment
+from tests.support.setups.flow_runs import environment
 from tiering.cli.commands import run
 from tiering.stores.postgres.connection import Postgres, execute
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from flows.scrub import scrub
-from tests.flows.world import artifact, failed_tasks
-from tests.lifecycle.world import World, days_ago
+from tests.support.setups.flow_runs import artifact, failed_tasks
+from tests.support.setups.table_dataset import World, days_ago
 from tiering.model import Transition
 
 pytestmark = pytest.mark.slow

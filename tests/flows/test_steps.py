@@ -19,9 +19,9 @@ from prefect.utilities.math import lower_clamp_multiple
 from flows.lifecycle import hot_to_warm, submit_move
 from tasks.options import EFFECT
 from tasks.runner import ThreadsOrDask
-from tests.flows.world import PROJECT, artifact, ask, refuse_unit, run
-from tests.lifecycle.world import NOW, World, days_ago
-from tests.wait import wait_until
+from tests.support.setups.flow_runs import PROJECT, artifact, ask, refuse_unit, run
+from tests.support.setups.table_dataset import NOW, World, days_ago
+from tests.support.wait import wait_until
 from tiering import context
 from tiering.embedded.processes import ServerCommand, is_running, spawn, stop
 from tiering.lifecycle import api as lifecycle

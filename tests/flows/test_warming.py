@@ -8,8 +8,8 @@ from redis import RedisCluster
 
 from flows.preload import collect_reads, train_preload
 from flows.warming import warm_cache
-from tests.flows.world import artifact, run
-from tests.lifecycle.world import NOW, World, days_ago
+from tests.support.setups.flow_runs import artifact, run
+from tests.support.setups.table_dataset import NOW, World, days_ago
 from tiering.access import PRICE
 from tiering.stores.redis import reads
 from tiering.stores.redis.heat import HeatCounters, HeatTouch

@@ -24,9 +24,9 @@ from prefect.states import Completed, Pending, Running
 
 from tests.deployments.test_prefect_yaml import DEPLOYMENTS as ENTRIES
 from tests.deployments.test_prefect_yaml import flow_of
-from tests.flows.world import PROJECT, environment, refuse_unit, states
-from tests.lifecycle.world import NOW, World, days_ago
-from tests.wait import wait_until
+from tests.support.setups.flow_runs import PROJECT, environment, refuse_unit, states
+from tests.support.setups.table_dataset import NOW, World, days_ago
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop
 from tiering.settings import Settings

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from pydantic import SecretStr
 
 from tests.forged.forgery import NOW, Forge, Kind, cut, forged_json, large
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
 from tiering.backup.catalogue import RECORDS, UPLOADED, Catalogue, _to_json
 from tiering.backup.chunks import read_list
 from tiering.backup.stores.mongo import layout

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
-from tests.backup.mongo.standalone import standalone_mongo
 from tests.gateway.shapes import fill
-from tests.gateway.world import BARS, FAIL_POINTS, World
+from tests.support.servers.standalone_mongo import standalone_mongo
+from tests.support.setups.gateway import BARS, FAIL_POINTS, World
 from tiering.settings import Settings
 
 

@@ -16,14 +16,14 @@ from pathlib import Path
 import bson
 from pymongo.errors import ConnectionFailure
 
-from tests.backup.mongo.standalone import standalone_mongo
 from tests.faults.rows import OUT, merge
 from tests.gateway.shapes import TIMES, Draw, fill, symbol_of
-from tests.gateway.world import APP, BARS, World, contents, outcome
-from tests.interrupts import run_interruptible
-from tests.logins import make_logins_cheap
-from tests.originals.tiers import cool
-from tests.seeds import choose_seed
+from tests.support.interrupts import run_interruptible
+from tests.support.logins import make_logins_cheap
+from tests.support.move_units import cool
+from tests.support.seeds import choose_seed
+from tests.support.servers.standalone_mongo import standalone_mongo
+from tests.support.setups.gateway import APP, BARS, World, contents, outcome
 from tiering import errors
 from tiering.embedded import Stack
 

@@ -12,7 +12,7 @@ from typing import Any
 from bson import ObjectId
 from pymongo import ReplaceOne
 
-from tests.gateway.world import BARS, NEWS, POSTS, REPORTS, Call, Db
+from tests.support.setups.gateway import BARS, NEWS, POSTS, REPORTS, Call, Db
 
 Document = dict[str, Any]
 TIMES = {BARS: "trade_date", NEWS: "publish_time", POSTS: "publish_time", REPORTS: "created_at"}

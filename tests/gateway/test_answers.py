@@ -13,9 +13,9 @@ from pymongo.errors import OperationFailure
 
 from tests.gateway.differential import compare
 from tests.gateway.shapes import UNIQUE, create_indexes, document_of, fill
-from tests.gateway.world import APP, BARS, NOW, Call, Db, World, contents
-from tests.seeds import choose_seed
-from tests.wait import wait_until
+from tests.support.seeds import choose_seed
+from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, World, contents
+from tests.support.wait import wait_until
 from tiering.gateway import api
 
 ONE, ALL = 13, 39

@@ -14,11 +14,11 @@ from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 from pymongo.server_api import ServerApi
 
-from tests.backup.mongo.standalone import standalone_mongo
 from tests.gateway.shapes import fill
 from tests.gateway.test_answers import ALL
-from tests.gateway.world import APP, BARS, STATE, World
-from tests.wait import run_program, wait_until
+from tests.support.servers.standalone_mongo import standalone_mongo
+from tests.support.setups.gateway import APP, BARS, STATE, World
+from tests.support.wait import run_program, wait_until
 from tiering.gateway.plan import wire
 from tiering.gateway.status import read_status
 from tiering.gateway.stores.server import UpstreamServer

@@ -10,14 +10,14 @@ import pytest
 from pydantic import SecretStr
 from pymongo.errors import ConnectionFailure, OperationFailure
 
-from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.gateway.shapes import document_of, fill
 from tests.gateway.test_answers import ALL, NEWEST, OLD, ONE, SHARE
-from tests.gateway.world import APP, BARS, NOW, POSTS, STATE, World, contents
-from tests.originals.tiers import NOW as LATER
-from tests.originals.tiers import cool
-from tests.stores.faulty_proxy import Fault, FaultyProxy
-from tests.wait import wait_until
+from tests.support.move_units import NOW as LATER
+from tests.support.move_units import cool
+from tests.support.servers.faulty_proxy import Fault, FaultyProxy
+from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
+from tests.support.setups.gateway import APP, BARS, NOW, POSTS, STATE, World, contents
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.erasure.api import erase
 from tiering.erasure.plan import DataSubject

@@ -14,7 +14,7 @@ from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 
 from tests.gateway.fuzz import ODD
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering.gateway.plan.filters import of_filter, stub_query
 from tiering.gateway.plan.stubs import StubSummary
 from tiering.gateway.trim_proposals import stub_of

@@ -12,7 +12,7 @@ from tests.faults.rows import merge
 from tests.history.draw import draw_history
 from tests.history.runner import add_up, make_parser, run_seed, run_seeds, say, shared_stack
 from tests.history.simulator import run_history
-from tests.interrupts import run_interruptible
+from tests.support.interrupts import run_interruptible
 
 
 def summarise(entries, first_seed):

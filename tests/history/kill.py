@@ -15,9 +15,9 @@ from contextlib import suppress
 from contextvars import Context
 from urllib.parse import urlsplit
 
-from tests.fakes import Tripwire
-from tests.together.installation import Installation
-from tests.wait import wait_until
+from tests.support.fakes import Tripwire
+from tests.support.setups.installation import Installation
+from tests.support.wait import wait_until
 
 SERVERS = ("hot_pg_url", "hot_mongo_url", "s3_url")
 _SQL_WRITE = re.compile(rb"\b(INSERT INTO|UPDATE \S+ (\w+ )?SET|DELETE FROM|ALTER TABLE|DROP TABLE|FROM STDIN)\b")

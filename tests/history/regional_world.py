@@ -18,7 +18,7 @@ from pymongo import WriteConcern
 from tests.history.model import require
 from tests.history.operations import HOT_MONGO, HOT_PG, LAKE
 from tests.history.world import EAST, POLICY, WEST, World, make_cheap
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering.backup.mongo.service import OplogArchiveService
 from tiering.backup.postgres.service import WalArchiveService
 from tiering.context import opened

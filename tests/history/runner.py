@@ -11,11 +11,11 @@ from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.children import share_no_lock_with_forks
 from tests.faults.rows import OUT
 from tests.history.operations import History
 from tests.history.shrink import shrink
 from tests.history.world import make_cheap
+from tests.support.children import share_no_lock_with_forks
 from tiering.embedded import Stack
 from tiering.lifecycle import checkpoints
 

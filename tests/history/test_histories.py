@@ -8,7 +8,7 @@ from tests.history.draw import draw_history
 from tests.history.kept import KEPT
 from tests.history.operations import Restore
 from tests.history.simulator import run_history
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 
 
 def check(history, stack):

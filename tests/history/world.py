@@ -16,8 +16,8 @@ from pymongo import MongoClient, ReplaceOne
 
 from tests.history.model import DUE_AFTER_DAYS, RESTORE_WINDOW_DAYS, Key
 from tests.history.operations import DOCUMENTS, TABLE
-from tests.logins import make_logins_cheap
-from tests.together.installation import Installation
+from tests.support.logins import make_logins_cheap
+from tests.support.setups.installation import Installation
 from tiering.context import opened
 
 DAY_0 = datetime(2020, 1, 1, tzinfo=UTC)

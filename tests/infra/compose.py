@@ -25,7 +25,7 @@ from typing import Any
 import pytest
 from dotenv import dotenv_values
 
-from tests.wait import run_program, wait_until
+from tests.support.wait import run_program, wait_until
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.errors import read_log_tail
 from tiering.embedded.ports import choose_port, is_port_free

@@ -4,7 +4,7 @@ import json
 import re
 from datetime import UTC, datetime, timedelta
 
-from tests.together.installation import Installation
+from tests.support.setups.installation import Installation
 
 
 class Site(Installation):

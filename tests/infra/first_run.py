@@ -23,12 +23,12 @@ from typing import ClassVar
 
 import pytest
 
-from tests.bench.flow.runs import Api
+from benchmarks.flow.runs import Api
 from tests.faults.flow_kills import DEPLOYMENTS, Killing
 from tests.infra.checkers import INFRA
-from tests.prefect_server import serve
-from tests.seeds import choose_seed
-from tests.wait import wait_until
+from tests.support.seeds import choose_seed
+from tests.support.servers.prefect_server import serve
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import find_descendants

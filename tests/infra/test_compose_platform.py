@@ -14,8 +14,8 @@ from pymongo import MongoClient
 
 from tests.infra.compose import HOST_PORTS, ROOT, Compose
 from tests.infra.compose_site import Site
-from tests.ingest.platform.platform_database import PlatformDatabase
-from tests.wait import run_program, wait_until
+from tests.support.setups.platform_database import PlatformDatabase
+from tests.support.wait import run_program, wait_until
 from tiering.embedded.ports import is_port_open
 
 PAGE = (ROOT / "docs/guides/platform-compose.md").read_text()

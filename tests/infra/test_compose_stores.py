@@ -14,7 +14,7 @@ from redis import RedisCluster
 
 from tests.infra.compose import CHECKOUT, ROOT, find_tool, new_compose
 from tests.infra.compose_site import Site
-from tests.wait import run_program, wait_until
+from tests.support.wait import run_program, wait_until
 from tiering.embedded.ports import is_port_open
 from tiering.embedded.processes import bare_environment
 

@@ -8,7 +8,7 @@ from decimal import Decimal
 
 import pytest
 
-from tests.lifecycle.world import NOW, World, open_world
+from tests.support.setups.table_dataset import NOW, World, open_world
 from tiering.ingest.seed import plan as seeds
 from tiering.ingest.seed.api import SeedScale, seed, seed_dataset
 from tiering.ingest.seed.documents import load_documents, make_document

@@ -9,9 +9,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.fakes import Tripwire, wired
 from tests.lifecycle.test_store_failures import assert_clear, with_settings
-from tests.lifecycle.world import World, days_ago, open_world
+from tests.support.fakes import Tripwire, wired
+from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.lake.lake_file import fetched

@@ -10,8 +10,8 @@ from datetime import datetime, timedelta
 import pytest
 from pydantic import SecretStr
 
-from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.lifecycle.world import World, days_ago, open_world
+from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
+from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck

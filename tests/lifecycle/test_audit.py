@@ -14,7 +14,7 @@ from contextlib import suppress
 import pytest
 
 import tiering.sql
-from tests.lifecycle.world import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle.compliance.audit import anchor_head, check_chain
 from tiering.settings import Settings

@@ -10,8 +10,8 @@ from decimal import Decimal
 
 import pytest
 
-from tests.fakes import Tripwire, wired
-from tests.lifecycle.world import NOW, World, days_ago, open_world
+from tests.support.fakes import Tripwire, wired
+from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle.maintenance.backfill import BackfillResult, backfill
 from tiering.model import Tier, Transition, Unit

@@ -15,7 +15,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from psycopg2.extras import execute_values
 
-from tests.builders import BAR_COLUMNS, bars, dataset, unit
+from tests.support.builders import BAR_COLUMNS, bars, dataset, unit
 from tiering.errors import FingerprintMismatch, NotFound
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
 from tiering.lifecycle.move_context import verify_copy

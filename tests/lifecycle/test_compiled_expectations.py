@@ -14,9 +14,9 @@ import pytest
 from psycopg2 import sql
 from psycopg2.extras import execute_values
 
-from tests.builders import dataset, unit
 from tests.lifecycle.random_units import COLUMNS, draw_rows, draw_suite
-from tests.seeds import choose_seed
+from tests.support.builders import dataset, unit
+from tests.support.seeds import choose_seed
 from tiering.lifecycle.checkpoints import gx, run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import COMPILED, CheckOperation, plan_checks

@@ -9,10 +9,10 @@ from datetime import timedelta
 import pytest
 from pydantic import SecretStr
 
-from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.erasure.erase_world import PERSON, People, open_people
 from tests.lifecycle.test_archive import DEEP, IA, LOOKS, OLD, glacier, look, moto, unit
-from tests.lifecycle.world import NOW, World, days_ago
+from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
+from tests.support.setups.personal_data import PERSON, People, open_people
+from tests.support.setups.table_dataset import NOW, World, days_ago
 from tiering import errors
 from tiering.erasure.api import erase
 from tiering.erasure.plan import DataSubject

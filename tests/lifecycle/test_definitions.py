@@ -4,8 +4,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.lifecycle.rows.shop import FAMILY, Shop
-from tests.together.installation import NOW, Installation, days_ago
+from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.shop import FAMILY, Shop
 from tiering import errors
 from tiering.access import open_sync_access
 from tiering.context import opened

@@ -10,9 +10,9 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from tests.children import GO, Child
-from tests.lifecycle.file_world import POLICIES, Files
-from tests.wait import wait_until
+from tests.support.children import GO, Child
+from tests.support.setups.file_dataset import POLICIES, Files
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.install import install_schemas

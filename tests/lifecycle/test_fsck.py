@@ -7,7 +7,7 @@ from io import BytesIO
 
 import pytest
 
-from tests.lifecycle.world import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.fsck import fsck

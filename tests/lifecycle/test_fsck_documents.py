@@ -6,8 +6,8 @@ import io
 
 import pytest
 
-from tests.lifecycle.documents.document_world import DocumentWorld, open_documents
-from tests.lifecycle.world import NOW, days_ago
+from tests.support.setups.document_dataset import DocumentWorld, open_documents
+from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan.fsck import FindingCode
 from tiering.model import Tier, Transition

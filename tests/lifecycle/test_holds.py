@@ -8,9 +8,9 @@ from datetime import timedelta
 
 import pytest
 
-from tests.together import undone
-from tests.together.installation import NOW, Installation
-from tests.together.people import WEST, West, contents
+from tests.support import undone
+from tests.support.people import WEST, West, contents
+from tests.support.setups.installation import NOW, Installation
 from tiering.lifecycle.plan.compliance import HoldChange, holds_in_force
 
 

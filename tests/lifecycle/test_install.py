@@ -12,9 +12,9 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.growth import calls
-from tests.lifecycle.world import NOW, World, days_ago, open_world
-from tests.wait import wait_until
+from tests.support.growth import calls
+from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle

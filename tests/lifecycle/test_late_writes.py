@@ -13,8 +13,8 @@ import psycopg2
 import psycopg2.errors
 import pytest
 
-from tests.lifecycle.world import NOW, World, days_ago, own_policies
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
+from tests.support.setups.table_dataset import NOW, World, days_ago, own_policies
 from tiering import errors
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.lifecycle import api as lifecycle

@@ -10,10 +10,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from pydantic import SecretStr
 
-from tests.access.world import client, run
-from tests.lifecycle.world import own_policies
-from tests.together import undone
-from tests.together.installation import NOW, Installation, days_ago
+from tests.support import undone
+from tests.support.setups.access_client import client, run
+from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.table_dataset import own_policies
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install

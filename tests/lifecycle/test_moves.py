@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.world import World, days_ago, open_world
-from tests.older_postgres import MAJORS, older_postgres
+from tests.support.servers.older_postgres import MAJORS, older_postgres
+from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.lifecycle.documents.document_world import open_documents
-from tests.lifecycle.world import POLICIES, World, days_ago
+from tests.support.setups.document_dataset import open_documents
+from tests.support.setups.table_dataset import POLICIES, World, days_ago
 from tiering import errors
 from tiering.context import lint_policies
 from tiering.lifecycle import api as lifecycle

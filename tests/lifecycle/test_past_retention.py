@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.together.installation import NOW, Installation
+from tests.support.setups.installation import NOW, Installation
 
 FAR = datetime(2200, 1, 1, tzinfo=UTC)
 BARS = "--dataset index_bars --set symbol=IBM --set market=US --set timeframe=1d --set source=test"

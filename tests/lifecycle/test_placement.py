@@ -14,7 +14,7 @@ from pydantic import SecretStr
 from redis import RedisCluster
 
 from tests.cli.test_commands import environment
-from tests.lifecycle.world import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering.cli.main import main
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle

@@ -19,7 +19,7 @@ import pytest
 from psycopg2 import sql
 from pydantic import SecretStr
 
-from tests.lifecycle.world import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.lifecycle.rows.shop import Shop
+from tests.support.setups.shop import Shop
 from tiering.embedded import Stack
 
 pytestmark = pytest.mark.slow

@@ -9,8 +9,8 @@ from datetime import timedelta
 
 import pytest
 
-from tests.fakes import Tripwire, wired
-from tests.lifecycle.world import World, days_ago, open_world
+from tests.support.fakes import Tripwire, wired
+from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install

@@ -9,11 +9,11 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from tests.children import GO, kill_after
 from tests.lifecycle.test_archive import LOOKS, OLD, glacier, look, moto
-from tests.lifecycle.world import NOW, World, days_ago, open_world
-from tests.seeds import choose_seed
 from tests.stores.test_lake import outside_catalog
+from tests.support.children import GO, kill_after
+from tests.support.seeds import choose_seed
+from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle.api import survey
 from tiering.lifecycle.fsck import fsck

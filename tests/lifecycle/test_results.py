@@ -9,8 +9,8 @@ import pytest
 from pydantic import SecretStr
 
 from tests.lifecycle.validations import move_of, validated
-from tests.text.difficult import HALF, NUL
-from tests.together.installation import NOW, Installation, days_ago
+from tests.support.difficult import HALF, NUL
+from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering.lifecycle.integrity import validation_results
 from tiering.settings import load_settings
 from tiering.stores.ledger.schema import install_ledger

@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from tests.lifecycle.world import World, days_ago, open_world
+from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import CheckpointReport

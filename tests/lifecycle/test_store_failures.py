@@ -13,10 +13,10 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.fakes import Tripwire, wired
-from tests.lifecycle.world import World, days_ago, open_world
-from tests.stores.faulty_proxy import Fault, FaultyProxy, http_answer
-from tests.wait import wait_until
+from tests.support.fakes import Tripwire, wired
+from tests.support.servers.faulty_proxy import Fault, FaultyProxy, http_answer
+from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from tests.lifecycle.world import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import install
 from tiering.lifecycle.sweep import sweep

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lifecycle.world import World, days_ago, open_world
+from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle

@@ -11,7 +11,7 @@ import pytest
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tests.lifecycle.world import NOW, POLICIES, World, days_ago
+from tests.support.setups.table_dataset import NOW, POLICIES, World, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.lake.lake_file import fetched

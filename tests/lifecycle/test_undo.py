@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.lifecycle.world import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install

@@ -4,7 +4,7 @@ import copy
 import functools
 from datetime import timedelta
 
-from tests.text.difficult import TEXTS
+from tests.support.difficult import TEXTS
 from tiering.lifecycle.checkpoints.gx import prepare
 from tiering.model import State, Transition, Unit
 from tiering.stores.ledger.move_details import MoveDetails

@@ -17,9 +17,9 @@ import traceback
 from multiprocessing.context import ForkProcess
 from pathlib import Path
 
-from tests.interrupts import run_interruptible
 from tests.matrix.servers import SERVERS, Server, places_of
-from tests.wait import IDLE_SECONDS_MAX
+from tests.support.interrupts import run_interruptible
+from tests.support.wait import IDLE_SECONDS_MAX
 from tiering import errors
 from tiering.backup.stores.postgres.programs import major_of
 from tiering.embedded.progress import POLL_SECONDS, WaitProgress

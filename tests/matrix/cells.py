@@ -14,15 +14,15 @@ import psycopg2
 from psycopg2.extras import execute_values
 from redis import Redis
 
-from tests.access.world import TODAY, bar, client, installed, run, until_values_are_taken
 from tests.backup.mongo import changes
-from tests.backup.postgres_world import DATABASE, MEMORY, PgWorld
 from tests.backup.test_redis import contents, fill
 from tests.faults.recovery.mongo_pitr import Archiver
 from tests.faults.tables.shapes import AUDIT, BARS, Shape
-from tests.lifecycle.documents.document_world import open_documents, raw
-from tests.lifecycle.world import World, days_ago, open_world
-from tests.wait import wait_until
+from tests.support.setups.access_client import TODAY, bar, client, installed, run, until_values_are_taken
+from tests.support.setups.document_dataset import open_documents, raw
+from tests.support.setups.postgres_backup import DATABASE, MEMORY, PgWorld
+from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.wait import wait_until
 from tiering.access import QUOTE, SESSION
 from tiering.backup import api as kit
 from tiering.backup.catalogue import Catalogue

@@ -22,11 +22,11 @@ from pydantic import SecretStr
 from redis import Redis
 from redis.exceptions import RedisError
 
-from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.matrix import cells
 from tests.matrix.cells import Place
-from tests.older_postgres import older_postgres
-from tests.wait import wait_until
+from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
+from tests.support.servers.older_postgres import older_postgres
+from tests.support.wait import wait_until
 from tiering.backup.stores.postgres.programs import find_programs, major_of
 from tiering.backup.vault.opening import bucket_of
 from tiering.embedded import Stack

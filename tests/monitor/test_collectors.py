@@ -15,9 +15,9 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis
 
-from tests.access.world import one_redis
 from tests.backup.mongo.test_replica_set import ReplicaSet, url_of
-from tests.wait import wait_until
+from tests.support.setups.access_client import one_redis
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_mongod
 from tiering.model.watched import Series

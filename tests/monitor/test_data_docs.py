@@ -14,9 +14,9 @@ import pytest
 from pydantic import SecretStr
 
 from tests.lifecycle.validations import HOSTILE, move_of, validated
-from tests.lifecycle.world import POLICIES, days_ago
-from tests.text.difficult import acting
-from tests.wait import run_program
+from tests.support.difficult import acting
+from tests.support.setups.table_dataset import POLICIES, days_ago
+from tests.support.wait import run_program
 from tiering.lifecycle.integrity import validation_results
 from tiering.model.text import lines
 from tiering.monitor.docs import DataDocs

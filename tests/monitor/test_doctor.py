@@ -10,8 +10,8 @@ import pytest
 from pydantic import SecretStr
 
 from tests.cli.test_commands import environment
-from tests.lifecycle.world import POLICIES, open_world
-from tests.wait import run_program
+from tests.support.setups.table_dataset import POLICIES, open_world
+from tests.support.wait import run_program
 from tiering.embedded.ports import choose_port
 from tiering.monitor.doctor import examine
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict

@@ -23,8 +23,8 @@ from pydantic import SecretStr
 from redis import Redis
 
 from tests.access.test_client import configuration
-from tests.access.world import OneRedis, client, installed, one_redis, run, until_values_are_taken
-from tests.wait import wait_until
+from tests.support.setups.access_client import OneRedis, client, installed, one_redis, run, until_values_are_taken
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import PREFS
 from tiering.backup.vault.opening import vault_of

@@ -1,8 +1,8 @@
-"""What `make clean` decides while the ledger cannot be read. tests/together/test_copies.py has a running stack."""
+"""What `make clean` decides while the ledger cannot be read. tests/stores/owner/test_copies.py has a running stack."""
 
 import pytest
 
-from tests.together.installation import Installation
+from tests.support.setups.installation import Installation
 from tiering.embedded.stack import PORT_NAMES
 from tiering.embedded.state import StackState
 from tiering.monitor.ownership import find_reasons_to_keep

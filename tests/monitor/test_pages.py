@@ -18,7 +18,7 @@ from pydantic import SecretStr
 
 from tests.cli.test_commands import environment
 from tests.monitor.decade import DAY, lay_out
-from tests.text.difficult import TEXTS, acting, squeezed
+from tests.support.difficult import TEXTS, acting, squeezed
 from tiering import errors
 from tiering.backup import api as backups
 from tiering.backup.catalogue import open_catalogue

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.wait import run_program
+from tests.support.wait import run_program
 
 
 @pytest.mark.slow

@@ -15,9 +15,9 @@ from urllib.parse import urlsplit
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.world import NOW, open_world
-from tests.stores.faulty_proxy import FaultyProxy
-from tests.wait import wait_until
+from tests.support.servers.faulty_proxy import FaultyProxy
+from tests.support.setups.table_dataset import NOW, open_world
+from tests.support.wait import wait_until
 from tiering.backup import lease
 from tiering.backup.stores.postgres.base_backup import base_backup
 from tiering.embedded import Stack

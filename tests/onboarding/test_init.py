@@ -7,8 +7,8 @@ import yaml
 from psycopg2.extensions import make_dsn
 
 from tests.onboarding.round_trip import OBJECTS, create_shop
-from tests.text.difficult import TEXTS, covers
-from tests.together.installation import NOW, Installation
+from tests.support.difficult import TEXTS, covers
+from tests.support.setups.installation import NOW, Installation
 from tiering.context import opened
 
 DRAFT = "deployments/policies.yaml"

@@ -10,8 +10,8 @@ import yaml
 
 from tests.onboarding.round_trip import round_trip
 from tests.runbooks.pages import Shell, commands, sections
-from tests.seeds import choose_seed
-from tests.together.installation import Installation
+from tests.support.seeds import choose_seed
+from tests.support.setups.installation import Installation
 
 TUTORIAL = "../getting-started/existing-table"
 pytestmark = pytest.mark.slow

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.lifecycle.rows.shop import Shop
-from tests.together.installation import NOW, Installation, days_ago
+from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.shop import Shop
 
 SCHEMAS = "SELECT nspname FROM pg_namespace WHERE nspname ~ '^(hot|warm|live|tier)' ORDER BY 1"
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.lifecycle.rows.shop import FAMILY, Shop
-from tests.together import undone
-from tests.together.installation import NOW
+from tests.support import undone
+from tests.support.setups.installation import NOW
+from tests.support.setups.shop import FAMILY, Shop
 from tiering import errors
 from tiering.context import opened
 from tiering.lifecycle import api as lifecycle

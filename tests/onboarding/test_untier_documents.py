@@ -7,8 +7,8 @@ from bson import Int64
 from bson.codec_options import CodecOptions
 from bson.raw_bson import RawBSONDocument
 
-from tests.together import undone
-from tests.together.installation import NOW, Installation, days_ago
+from tests.support import undone
+from tests.support.setups.installation import NOW, Installation, days_ago
 
 POLICY = """
 web: {hot_to_warm: 3mo, warm_to_cold: 1y, retention: 10y}

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.lifecycle.world import POLICIES
+from tests.support.setups.table_dataset import POLICIES
 from tiering.originals.store import Originals
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings

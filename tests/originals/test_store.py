@@ -8,8 +8,8 @@ from typing import Any
 import bson
 import pytest
 
-from tests.lifecycle.world import POLICIES
-from tests.originals.tiers import NOW, cool
+from tests.support.move_units import NOW, cool
+from tests.support.setups.table_dataset import POLICIES
 from tiering import errors
 from tiering.erasure.api import erase
 from tiering.erasure.plan import DataSubject

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 from hypothesis import strategies as st
 
-from tests import builders
+from tests.support import builders
 from tiering.model import Dataset, Policy, Residence, Span, State, Tier, Transition, Unit
 from tiering.policy.spans import never_longer, unit_of
 

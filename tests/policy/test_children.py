@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering.errors import PolicyError
 from tiering.policy.parser import parse_policies
 

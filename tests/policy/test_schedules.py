@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering.errors import PolicyError
 from tiering.policy.parser import parse_policies
 from tiering.policy.schedules import parse_schedules

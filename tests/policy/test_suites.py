@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.builders import dataset, unit
+from tests.support.builders import dataset, unit
 from tiering.context import lint_policies
 from tiering.errors import PolicyError
 from tiering.lifecycle.checkpoints.plan import COMPILED, compile_expectation, unsigned_columns

@@ -11,8 +11,6 @@ from typing import Any, Protocol
 
 from psycopg2 import sql
 
-from tests.lifecycle.documents.document_world import ANCHOR, DocumentWorld, open_documents
-from tests.lifecycle.world import NOW, POLICIES
 from tests.query.predicate_rows import (
     LABELS,
     choose_units,
@@ -23,6 +21,8 @@ from tests.query.predicate_rows import (
     unit_times,
 )
 from tests.query.predicates import MICROSECOND, Predicate, source_sql, truth_of
+from tests.support.setups.document_dataset import ANCHOR, DocumentWorld, open_documents
+from tests.support.setups.table_dataset import NOW, POLICIES
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.model import Column, Dataset, Form, Span, State, Tier, Transition, Unit

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.lifecycle.world import NOW, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, days_ago, open_world
 from tiering.lifecycle import install
 from tiering.model import Transition
 from tiering.query.api import query

@@ -7,8 +7,8 @@ from decimal import Decimal
 
 import pytest
 
-from tests.fakes import Tripwire, wired_databases
-from tests.lifecycle.world import NOW, World, days_ago, open_world
+from tests.support.fakes import Tripwire, wired_databases
+from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install

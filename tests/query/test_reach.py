@@ -14,7 +14,7 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from tests.lifecycle.world import World, days_ago, open_world
+from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering.model import Transition
 from tiering.query.api import query
 from tiering.query.plan.syntax import _DATA_FUNCTIONS, DIALECT, ONLY_DATA, BadQuery

@@ -6,7 +6,7 @@ import threading
 
 import psycopg2
 
-from tests.lifecycle.world import days_ago, open_world
+from tests.support.setups.table_dataset import days_ago, open_world
 from tiering.model import Transition
 from tiering.settings import Settings
 

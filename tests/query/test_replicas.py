@@ -11,8 +11,8 @@ import pytest
 from psycopg2.extensions import make_dsn, parse_dsn
 from pydantic import SecretStr
 
-from tests.lifecycle.world import NOW, World, days_ago, open_world
-from tests.wait import wait_until
+from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.postgres import EmbeddedPostgres as Server
 from tiering.lifecycle import api as lifecycle

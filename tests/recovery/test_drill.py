@@ -18,8 +18,8 @@ from pymongo import MongoClient
 
 from tests.faults.recovery.drill_defects import DEFECTS, Defect
 from tests.faults.recovery.drills import check_planted, run_planted
-from tests.recovery.drill_world import KEY, POLICIES, DrillWorld, open_drill_world
-from tests.wait import wait_until
+from tests.support.setups.drill import KEY, POLICIES, DrillWorld, open_drill_world
+from tests.support.wait import wait_until
 from tiering.backup.interface import RestoredStore
 from tiering.embedded import Stack
 from tiering.model.backup import StoreName

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import SecretStr
 
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.errors import AlreadyExists, CorruptCopy
 from tiering.recovery.evidence import EvidenceSigner, history, keep, verify

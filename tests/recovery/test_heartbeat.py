@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from pydantic import SecretStr
 
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.plan.heartbeat import common_beat, first_beat, next_beat, validate_chain
 from tiering.embedded import Stack

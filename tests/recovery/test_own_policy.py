@@ -13,8 +13,8 @@ import pytest
 
 from tests.runbooks.lost import new_directory
 from tests.runbooks.pages import Shell
-from tests.together.installation import Installation
-from tests.wait import wait_until
+from tests.support.setups.installation import Installation
+from tests.support.wait import wait_until
 from tiering.backup import api
 from tiering.backup.catalogue import open_catalogue
 from tiering.embedded import Stack

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering import errors
 from tiering.model.regions import FENCED, Copy, Picture, Region, RegionPolicy, Role
 from tiering.regions.abort import FailoverAbort

@@ -9,8 +9,8 @@ import pytest
 
 from tests.faults.regions.cuts import CUT, PAUSE, open_campaign
 from tests.faults.regions.pair import execute
-from tests.regions.world import LIFE, POLICY
-from tests.wait import wait_until
+from tests.support.setups.two_regions import LIFE, POLICY
+from tests.support.wait import wait_until
 from tiering.model.regions import Step
 from tiering.regions.candidate import open_candidate
 from tiering.regions.failover import open_failover

@@ -17,8 +17,8 @@ from pathlib import Path
 import psycopg2
 import pytest
 
-from tests.stores.objects.directory import DirectoryObjects
-from tests.wait import wait_until
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.regions.guard import FencingWatchdog, GuardConfig, LeaseGuard

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.stores.faulty_proxy import Fault, FaultyProxy
-from tests.stores.objects.directory import DirectoryObjects
-from tests.wait import wait_until
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.servers.faulty_proxy import Fault, FaultyProxy
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.lease import take as take_backup_lease
 from tiering.regions.lease import RegionLease, Tenure

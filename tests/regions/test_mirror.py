@@ -15,8 +15,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from pydantic import SecretStr
 
-from tests.stores.faulty_proxy import Fault, FaultyProxy
-from tests.wait import wait_until
+from tests.support.servers.faulty_proxy import Fault, FaultyProxy
+from tests.support.wait import wait_until
 from tiering.regions.buckets import BucketPair, why_unmirrored
 from tiering.regions.mirror import BucketMirror, mirrors_of
 from tiering.settings import RegionSettings, Settings

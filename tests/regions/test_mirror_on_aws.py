@@ -14,8 +14,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from pydantic import SecretStr
 
-from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.stores.http_proxy import Answer, http_proxy
+from tests.support.servers.http_proxy import Answer, http_proxy
+from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tiering import errors
 from tiering.monitor.replication import check_replication
 from tiering.regions.buckets import BucketPair

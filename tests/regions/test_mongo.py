@@ -11,7 +11,7 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 from pymongo.errors import DuplicateKeyError, NotPrimaryError, PyMongoError
 
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.mongo import EmbeddedMongo
 from tiering.embedded.processes import ServerCommand, is_running, spawn, wait_ready

@@ -15,9 +15,9 @@ import pytest
 import yaml
 from pydantic import SecretStr
 
-from tests.embedded.etcd import ETCD, run_server, start_etcd
-from tests.flows.world import environment
-from tests.wait import wait_until
+from tests.support.servers.etcd import ETCD, run_server, start_etcd
+from tests.support.setups.flow_runs import environment
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.postgres.service import WalArchiveService

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from pydantic import SecretStr
 
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.regions import RegionStack
 from tiering.model.regions import Role

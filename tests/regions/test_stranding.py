@@ -12,11 +12,11 @@ import pytest
 from pydantic import SecretStr
 
 from tests.backup.test_redis_aof import single  # noqa: F401
-from tests.embedded.moto import Moto
 from tests.faults.regions.pair import Documents, Rows, Writer, execute, open_pair
-from tests.regions.world import EAST, LIFE, POLICY, WEST
-from tests.stores.http_proxy import Answer, http_proxy
-from tests.wait import run_program, wait_until
+from tests.support.servers.http_proxy import Answer, http_proxy
+from tests.support.servers.moto import Moto
+from tests.support.setups.two_regions import EAST, LIFE, POLICY, WEST
+from tests.support.wait import run_program, wait_until
 from tiering import errors
 from tiering.backup.plan.heartbeat import first_beat
 from tiering.launch import command_of

@@ -19,8 +19,8 @@ from redis.retry import Retry
 
 from tests.faults.recovery.region_defects import DEFECTS, DRILL_LIFE, Defect, guarded
 from tests.faults.regions.pair import Documents, Keys, Rows, Writer
-from tests.regions.world import EAST, LIFE, POLICY, STORES, WEST, World, open_regions
-from tests.wait import run_program, wait_until
+from tests.support.setups.two_regions import EAST, LIFE, POLICY, STORES, WEST, World, open_regions
+from tests.support.wait import run_program, wait_until
 from tiering import errors
 from tiering.launch import command_of
 from tiering.model.regions import Role, Step

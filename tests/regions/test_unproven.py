@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.lifecycle.world import NOW, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, days_ago, open_world
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition
 from tiering.policy.spans import add

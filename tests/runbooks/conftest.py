@@ -9,7 +9,7 @@ import yaml
 
 from deployments import bringup
 from tests.runbooks.pages import Shell
-from tests.together.installation import Installation
+from tests.support.setups.installation import Installation
 from tiering.embedded import Stack
 from tiering.embedded.stack import ignore_report
 from tiering.launch import PROJECT
@@ -20,12 +20,6 @@ def write_unscheduled_deployments(directory):
     document = yaml.safe_load(Path(PROJECT, "prefect.yaml").read_text())
     document["deployments"] = [entry | {"schedules": []} for entry in document["deployments"]]
     (directory / "prefect.yaml").write_text(yaml.safe_dump(document))
-
-
-@pytest.fixture
-def site(fresh_settings, tmp_path):
-    """A new installation on the session's servers."""
-    return Installation.on(fresh_settings, tmp_path)
 
 
 @pytest.fixture

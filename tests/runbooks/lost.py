@@ -14,8 +14,8 @@ from dotenv import dotenv_values
 from deployments import bringup
 from tests.runbooks.conftest import write_unscheduled_deployments
 from tests.runbooks.pages import Shell
-from tests.together.installation import Installation
-from tests.wait import wait_until
+from tests.support.setups.installation import Installation
+from tests.support.wait import wait_until
 from tiering.backup.api import backups_of
 from tiering.backup.catalogue import open_catalogue
 from tiering.embedded import SERVICES, Stack

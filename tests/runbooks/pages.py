@@ -27,8 +27,8 @@ from contextlib import chdir, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.together.installation import Ran
-from tests.wait import run_program
+from tests.support.setups.installation import Ran
+from tests.support.wait import run_program
 from tiering.cli import commands as cli
 
 RUNBOOKS = Path(__file__).parents[2] / "docs" / "runbooks"

@@ -8,7 +8,7 @@ import psycopg2
 import pytest
 
 from tests.runbooks.pages import follows
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -5,9 +5,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.lifecycle.file_world import Files
 from tests.runbooks.pages import Shell, follows
-from tests.together.installation import NOW
+from tests.support.setups.file_dataset import Files
+from tests.support.setups.installation import NOW
 from tiering.context import opened
 
 pytestmark = pytest.mark.slow

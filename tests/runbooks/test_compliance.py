@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.runbooks.pages import follows
-from tests.together.installation import NOW, days_ago
+from tests.support.setups.installation import NOW, days_ago
 
 pytestmark = pytest.mark.slow
 

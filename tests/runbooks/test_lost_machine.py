@@ -14,7 +14,7 @@ from pymongo import MongoClient
 
 from tests.runbooks.lost import ROWS, ROWS_EARLIER, assert_recovered, live_and_lose, new_directory, wait_archived
 from tests.runbooks.pages import Shell, follows
-from tests.together.installation import Installation
+from tests.support.setups.installation import Installation
 from tiering.embedded import Stack
 
 pytestmark = pytest.mark.slow

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.backup.postgres_world import PgWorld
 from tests.backup.test_isolation import query
 from tests.runbooks.lost import new_directory
 from tests.runbooks.pages import Shell
-from tests.together.installation import Installation
+from tests.support.setups.installation import Installation
+from tests.support.setups.postgres_backup import PgWorld
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.embedded.binaries import find_postgres_bin

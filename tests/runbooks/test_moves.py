@@ -8,7 +8,7 @@ import psycopg2
 import pytest
 
 from tests.runbooks.pages import Shell, follows
-from tests.together.installation import NOW, days_ago
+from tests.support.setups.installation import NOW, days_ago
 from tiering.context import opened
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep

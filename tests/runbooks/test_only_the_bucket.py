@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.lifecycle.rows.shop import FAMILY, TABLES, Shop
 from tests.runbooks.pages import Shell, follows
-from tests.together.installation import Installation
+from tests.support.setups.installation import Installation
+from tests.support.setups.shop import FAMILY, TABLES, Shop
 from tiering import errors
 from tiering.access import open_sync_access
 from tiering.policy.spans import EARLIEST, LATEST

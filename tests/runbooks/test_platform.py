@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from deployments import bringup
+from tests.recovery.test_lost_key import set_key
 from tests.runbooks.conftest import write_unscheduled_deployments
 from tests.runbooks.pages import Shell, follows
-from tests.together.installation import NOW, Installation, days_ago
-from tests.together.test_lost_key import set_key
-from tests.wait import wait_until
+from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.slow
 

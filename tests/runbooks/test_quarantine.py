@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.runbooks.pages import Shell, follows
-from tests.together.installation import NOW
+from tests.support.setups.installation import NOW
 
 DAY = datetime(2024, 1, 5, 15, tzinfo=UTC)
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.lifecycle.world import own_policies
 from tests.runbooks.pages import follows
-from tests.together import undone
-from tests.together.installation import NOW, days_ago
+from tests.support import undone
+from tests.support.setups.installation import NOW, days_ago
+from tests.support.setups.table_dataset import own_policies
 from tiering.monitor.data import collect_damage
 from tiering.monitor.plan.alerts import evaluate, firing
 from tiering.stores.opening import open_stores

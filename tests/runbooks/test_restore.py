@@ -8,8 +8,8 @@ import pytest
 from tests.runbooks.conftest import write_unscheduled_deployments
 from tests.runbooks.lost import new_directory, wait_archived
 from tests.runbooks.pages import Shell, follows
-from tests.together.installation import Installation
-from tests.wait import wait_until
+from tests.support.setups.installation import Installation
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 
 pytestmark = pytest.mark.slow

@@ -1,7 +1,7 @@
 """Run the groups of `make bench` or the campaigns of `make faults` one after the other, each in its own process.
 
 A group that fails, crashes or hangs is recorded, and the next one starts. Results are saved after each group, so an
-interrupted run resumes. The caller runs under `tests.interrupts.run_interruptible`, which makes it the parent of
+interrupted run resumes. The caller runs under `tests.support.interrupts.run_interruptible`, which makes it the parent of
 every server that a group leaves behind, and must have no other child processes.
 """
 
@@ -26,7 +26,7 @@ from tiering.embedded.processes import find_descendants
 from tiering.embedded.progress import WaitProgress
 
 PROJECT = Path(__file__).parents[2]
-CODE = ("tiering", "tasks", "flows", "deployments", "tests", "prefect.yaml", "constraints.txt")
+CODE = ("tiering", "tasks", "flows", "deployments", "tests", "benchmarks", "prefect.yaml", "constraints.txt")
 SUFFIXES = (".py", ".sql", ".yaml", ".json", ".txt")
 SMALL, FULL = "small", "full"
 CPU_SECONDS_MAX, FULL_CPU_SECONDS_MAX = 3600.0, 12 * 3600.0

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from tests.runner.groups import PROJECT
-from tests.wait import run_program, wait_until
+from tests.support.wait import run_program, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +21,7 @@ RUNNER = """
 import json, sys
 from dataclasses import asdict
 from pathlib import Path
-from tests.interrupts import run_interruptible
+from tests.support.interrupts import run_interruptible
 from tests.runner.groups import Run
 
 here, options = Path(sys.argv[1]), json.loads(sys.argv[2])

@@ -16,8 +16,8 @@ import pytest
 from pydantic import SecretStr
 
 from tests.access.test_cluster import node
-from tests.access.world import client, installed, one_redis, run, until_values_are_taken
-from tests.wait import wait_until
+from tests.support.setups.access_client import client, installed, one_redis, run, until_values_are_taken
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import SESSION, Access
 from tiering.embedded import Stack

@@ -15,8 +15,8 @@ import pytest
 from bson.codec_options import CodecOptions, DatetimeConversion
 from pymongo import MongoClient
 
-from tests.seeds import choose_seed
-from tests.stores.bson.bson_torture import document, element, int32, string
+from tests.support.bson_torture import document, element, int32, string
+from tests.support.seeds import choose_seed
 from tiering.model import Dataset, Policy, Span, TimeFormat
 from tiering.model.document_time import TimeField, instant_of, time_field, time_filter
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST

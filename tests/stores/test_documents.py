@@ -14,9 +14,9 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
-from tests.seeds import choose_seed
-from tests.stores.bson.bson_torture import STORED, document, double, element, int32, int64, string, torture
-from tests.stores.faulty_proxy import Fault, FaultyProxy
+from tests.support.bson_torture import STORED, document, double, element, int32, int64, string, torture
+from tests.support.seeds import choose_seed
+from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tiering import errors
 from tiering.model.document_time import TimeField
 from tiering.policy.spans import EARLIEST, LATEST

@@ -18,8 +18,8 @@ from pydantic import SecretStr
 from redis import Redis, RedisCluster
 from redis.exceptions import RedisError
 
-from tests.seeds import choose_seed
-from tests.wait import wait_until
+from tests.support.seeds import choose_seed
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_redis_server

@@ -20,7 +20,7 @@ from pydantic import SecretStr
 from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.expressions import EqualTo
 
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.model import Column, Kind, Span
 from tiering.query.stores.duck import duckdb_connection

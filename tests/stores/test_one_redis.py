@@ -11,10 +11,10 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis
 
-from tests.access.world import one_redis, run
-from tests.lifecycle.world import open_world
-from tests.stores.faulty_proxy import FaultyProxy
-from tests.wait import wait_until
+from tests.support.servers.faulty_proxy import FaultyProxy
+from tests.support.setups.access_client import one_redis, run
+from tests.support.setups.table_dataset import open_world
+from tests.support.wait import wait_until
 from tiering.access import SESSION
 from tiering.access.metrics import ClientMetrics
 from tiering.access.read.sessions import SessionStore

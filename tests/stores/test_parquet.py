@@ -19,7 +19,7 @@ from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from tests.stores.postgres.pg_tables import BARS_KEY, connect, make_bars
+from tests.support.pg_tables import BARS_KEY, connect, make_bars
 from tiering.errors import CorruptCopy, SchemaMismatch
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Column
@@ -272,7 +272,7 @@ _EXPORT = """
 import sys
 from pathlib import Path
 import psycopg2, pyiceberg.catalog.sql
-from tests.stores.postgres.pg_tables import BARS_KEY, describe
+from tests.support.pg_tables import BARS_KEY, describe
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet
 from tiering.stores.postgres.copy import read_parallel
 from tiering.stores.postgres.fingerprint import fingerprint_batches

@@ -8,8 +8,8 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis
 
-from tests.access.world import one_redis, run
-from tests.wait import wait_until
+from tests.support.setups.access_client import one_redis, run
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access.stores.cache.client import CacheClient
 from tiering.backup.stores.configuration import redis_settings

@@ -23,8 +23,8 @@ from prefect.client.orchestration import get_client
 from prefect.settings import PREFECT_API_URL, PREFECT_HOME, temporary_settings
 
 from tasks import artifacts
-from tests.prefect_server import serve
-from tests.text.difficult import SITE, TEXTS, squeezed
+from tests.support.difficult import SITE, TEXTS, squeezed
+from tests.support.servers.prefect_server import serve
 from tiering.embedded import Stack
 from tiering.model.text import markdown, one_line
 

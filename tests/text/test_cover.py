@@ -21,7 +21,7 @@ MOUTHS = frozenset((
 ))  # fmt: skip
 
 # The servers' configuration and the demo contain no external text.
-OWN_WORDS = ("tiering/embedded", "deployments/demo", "tests")
+OWN_WORDS = ("tiering/embedded", "deployments/demo", "tests", "benchmarks")
 
 EXCUSED = {
     f"{path}:{function}": why
@@ -72,7 +72,7 @@ def test_every_output_is_tried_with_difficult_text() -> None:
     found = {place for source in sources() if not source.within(*OWN_WORDS) for place in outputs(source)}
     tried = {place for source in sources() if source.within("tests") for place in covered(source)}
     untried = sorted(found - tried - EXCUSED.keys())
-    assert not untried, "send tests.text.difficult.TEXTS through each, in a test that says @covers(place)"
+    assert not untried, "send tests.support.difficult.TEXTS through each, in a test that says @covers(place)"
     assert not EXCUSED.keys() - found, "these put nothing out any more"
 
 

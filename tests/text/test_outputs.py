@@ -28,8 +28,8 @@ from pydantic import SecretStr
 
 from deployments.runtime.services import supervise
 from tests.recovery.test_notify import http_receiver, mail_receiver
-from tests.stores.objects.directory import DirectoryObjects
-from tests.text.difficult import HALF, NUL, TEXTS, acting, covers, demand_harmless, squeezed
+from tests.support.difficult import HALF, NUL, TEXTS, acting, covers, demand_harmless, squeezed
+from tests.support.directory_objects import DirectoryObjects
 from tiering import errors
 from tiering.access.metrics import ClientMetrics
 from tiering.backup.vault.encrypted import Keyring, Vault

@@ -14,10 +14,10 @@ from urllib.parse import urlencode
 import pytest
 
 from tests.ingest.files.test_rows import HEADER
-from tests.lifecycle.world import World, days_ago, open_world
 from tests.stores.objects.contract_objects import fetched
 from tests.stores.objects.test_classes import made, on_seaweed, write
-from tests.text.difficult import TEXTS, covers
+from tests.support.difficult import TEXTS, covers
+from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering.ingest.files.api import load_file
 from tiering.ingest.files.plan.names import SPACES
 from tiering.model import Transition

@@ -11,10 +11,10 @@ import sys
 from collections import Counter
 from functools import partial
 
-from tests.access.world import one_redis
 from tests.faults.rows import merge
 from tests.history.runner import add_up, make_parser, run_seed, run_seeds, say, shared_stack
-from tests.interrupts import run_interruptible
+from tests.support.interrupts import run_interruptible
+from tests.support.setups.access_client import one_redis
 from tests.twin.draw import FORMS, draw_history
 from tests.twin.run import run_history
 from tests.twin.world import Servers

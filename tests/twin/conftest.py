@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.access.world import one_redis
+from tests.support.setups.access_client import one_redis
 from tests.twin.world import Servers
 
 

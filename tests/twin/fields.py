@@ -8,7 +8,7 @@ from uuid import UUID
 import bson
 from bson import Binary, CodecOptions, Decimal128, Int64, ObjectId, json_util
 
-from tests.stores.bson import bson_torture
+from tests.support import bson_torture
 
 CODEC = CodecOptions(tz_aware=True)
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

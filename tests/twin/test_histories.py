@@ -3,7 +3,7 @@
 import pytest
 
 from tests.history.model import Violation
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tests.twin import operations as op
 from tests.twin.draw import FORMS, draw_history
 from tests.twin.kept import KEPT

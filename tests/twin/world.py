@@ -14,9 +14,9 @@ from anyio.from_thread import start_blocking_portal
 from pyiceberg.catalog.sql import SqlCatalog
 from redis import Redis
 
-from tests.access.world import OneRedis, until_values_are_taken
 from tests.history.shared_world import SharedWorld
 from tests.history.world import EAST
+from tests.support.setups.access_client import OneRedis, until_values_are_taken
 from tiering.access import Budgets, open_access
 from tiering.embedded import Stack
 

@@ -8,9 +8,9 @@ from contextlib import closing
 
 import pytest
 
-from tests.erasure.erase_world import PERSON, open_people
-from tests.lifecycle.world import NOW, days_ago
-from tests.stores.postgres.pg_tables import connect, make_torture
+from tests.support.pg_tables import connect, make_torture
+from tests.support.setups.personal_data import PERSON, open_people
+from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase
 from tiering.erasure.plan import DataSubject

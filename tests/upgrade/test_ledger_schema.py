@@ -15,8 +15,8 @@ from psycopg2.extensions import make_dsn
 from pydantic import SecretStr
 
 import tiering.sql
-from tests.lifecycle.world import own_policies
-from tests.together.installation import Installation, days_ago
+from tests.support.setups.installation import Installation, days_ago
+from tests.support.setups.table_dataset import own_policies
 from tiering import errors
 from tiering.monitor.doctor import examine
 from tiering.monitor.plan.doctor import DoctorVerdict

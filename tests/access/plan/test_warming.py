@@ -7,7 +7,7 @@ from datetime import UTC, date, datetime
 
 import pytest
 
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering.access.plan.calendars import sessions_for
 from tiering.access.plan.sessions import user_key
 from tiering.access.plan.warming import (

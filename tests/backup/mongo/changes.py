@@ -10,7 +10,7 @@ from bson.raw_bson import DEFAULT_RAW_BSON_OPTIONS, RawBSONDocument
 from gridfs import GridFSBucket
 from pymongo.errors import OperationFailure
 
-from tests.stores.bson.bson_torture import STORED, torture
+from tests.support.bson_torture import STORED, torture
 
 CHANGES = {}
 LONG = "x" * 500

@@ -7,7 +7,7 @@ from base64 import b64encode
 import pytest
 from pydantic import SecretStr
 
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.binaries import find_mongod

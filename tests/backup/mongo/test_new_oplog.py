@@ -11,8 +11,8 @@ import pytest
 from pydantic import SecretStr
 
 from tests.faults.recovery.mongo_pitr import Archiver
-from tests.flows.world import environment
-from tests.wait import wait_until
+from tests.support.setups.flow_runs import environment
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo.backups import MongoBackups

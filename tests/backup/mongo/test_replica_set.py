@@ -14,7 +14,7 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.mongo.take import backup
 from tiering.backup.mongo.window import read_window

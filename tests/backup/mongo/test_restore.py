@@ -11,7 +11,7 @@ import pytest
 
 from tests.backup.mongo.changes import CHANGES, contents
 from tests.faults.recovery.mongo_pitr import Archiver
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.restore import restore

@@ -10,7 +10,7 @@ import pytest
 from tests.backup.mongo.test_new_oplog import ORDERS, now, write, write_archived
 from tests.backup.mongo.test_new_oplog import copy as copy_collections
 from tests.faults.recovery.mongo_pitr import Archiver
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.interface import RestoreRequest
 from tiering.backup.mongo.backups import MongoBackups

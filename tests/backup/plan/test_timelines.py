@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering.backup.plan.timelines import Timeline, Timelines
 from tiering.backup.plan.wal import with_ancestors
 from tiering.errors import NotFound

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.growth import calls
+from tests.support.growth import calls
 from tiering.backup.plan import wal as recovery
 from tiering.backup.plan.wal import END, RecoveryTarget, TargetKind, WalRange, merge_spans, parse_target
 from tiering.errors import NotFound, PermanentError

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.wait import run_program, wait_until
+from tests.support.wait import run_program, wait_until
 from tiering.cli.commands import run
 from tiering.embedded.errors import StackError
 from tiering.embedded.install import NOTICE, Unavailable, check_cpu, download_to, find_installed, install, verify

@@ -24,9 +24,9 @@ from pathlib import Path
 
 import psycopg2
 
-from tests.access.world import OneRedis, client, installed, one_redis, run
 from tests.faults.access.writer import BEHIND, THROUGH, write_for_ever
-from tests.wait import wait_until
+from tests.support.setups.access_client import OneRedis, client, installed, one_redis, run
+from tests.support.wait import wait_until
 from tiering.access.plan.calendars import sessions_for
 from tiering.embedded import Stack
 from tiering.settings import Settings

@@ -13,7 +13,7 @@ from pydantic import SecretStr
 from tests.faults import mover
 from tests.faults.mover import Job
 from tests.faults.recovery.mongo_wire import direct
-from tests.stores.faulty_proxy import Fault, FaultyProxy
+from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tiering.model import Policies
 from tiering.settings import Settings
 

@@ -13,7 +13,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-from tests.lifecycle.world import POLICIES
+from tests.support.setups.table_dataset import POLICIES
 from tiering import errors
 from tiering.access import Access, Budgets, open_access
 from tiering.policy.parser import parse_policies

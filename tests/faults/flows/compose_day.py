@@ -25,9 +25,9 @@ from tests.faults.flows.schedules import ENDED
 from tests.faults.rows import OUT, merge
 from tests.infra.compose import Compose, new_compose
 from tests.infra.compose_site import Site
-from tests.interrupts import run_interruptible
-from tests.together.installation import SHIPPED
-from tests.wait import wait_until
+from tests.support.interrupts import run_interruptible
+from tests.support.setups.installation import SHIPPED
+from tests.support.wait import wait_until
 from tiering.prefect_api import PrefectServer
 
 MONDAY = SUNDAY + timedelta(days=1)

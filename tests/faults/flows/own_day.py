@@ -28,13 +28,13 @@ from pathlib import Path
 
 from prefect.server.schemas.schedules import CronSchedule
 
-from tests.deployments.shared_server import LOGIN, Shared, add_other_project
 from tests.faults.flows.schedules import ENDED, Application, has_answer
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_interruptible
-from tests.prefect_server import serve
-from tests.together.installation import Installation
-from tests.wait import wait_until
+from tests.support.interrupts import run_interruptible
+from tests.support.servers.prefect_server import serve
+from tests.support.servers.shared_prefect import LOGIN, Shared, add_other_project
+from tests.support.setups.installation import Installation
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ServerCommand, spawn, stop

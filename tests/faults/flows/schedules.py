@@ -37,12 +37,12 @@ from pymongo.errors import PyMongoError
 from redis import RedisCluster
 from redis.exceptions import RedisError
 
+from benchmarks.flow.runs import Api, install_history
 from deployments import bringup
 from deployments.demo import data as history
-from tests.bench.flow.runs import Api, install_history
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_interruptible
-from tests.wait import wait_until
+from tests.support.interrupts import run_interruptible
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup import api as backup_kit
 from tiering.embedded import Stack

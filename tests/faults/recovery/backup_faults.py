@@ -27,7 +27,6 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from tests.backup.postgres_world import KEY, OTHER_KEY
 from tests.faults.recovery.subjects import (
     Ground,
     MongoLogSubject,
@@ -38,7 +37,8 @@ from tests.faults.recovery.subjects import (
 )
 from tests.faults.rows import OUT, merge
 from tests.faults.scenarios import TESTS
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.setups.postgres_backup import KEY, OTHER_KEY
 from tiering import errors
 from tiering.backup.catalogue import RECORDS, UPLOADED, Catalogue
 from tiering.backup.vault.encrypted import Keyring, Vault

@@ -17,7 +17,7 @@ from typing import Any
 from pydantic import SecretStr
 from redis.exceptions import RedisError
 
-from tests.recovery.drill_world import DrillWorld
+from tests.support.setups.drill import DrillWorld
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.chunks import place_of
 from tiering.backup.plan.heartbeat import first_beat, next_beat

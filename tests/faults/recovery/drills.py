@@ -20,7 +20,7 @@ from typing import TypeVar
 
 from tests.faults.recovery.drill_defects import DEFECTS, Defect, Planting
 from tests.faults.rows import OUT, merge
-from tests.recovery.drill_world import DrillWorld, open_drill_world
+from tests.support.setups.drill import DrillWorld, open_drill_world
 from tiering.embedded import Stack
 from tiering.model.recovery import DrillReport, Incident
 from tiering.recovery.drill import run_drill

@@ -18,7 +18,7 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 
 from tests.faults.recovery.mongo_load import Load, State, differences, state_of
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo import oplog
 from tiering.backup.mongo import restore as restore_mongo

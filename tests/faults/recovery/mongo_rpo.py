@@ -19,7 +19,7 @@ from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
 from tests.faults.recovery.mongo_pitr import Archiver
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo

@@ -18,7 +18,7 @@ from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 import bson
 from pydantic import SecretStr
 
-from tests.fakes import Tripwire
+from tests.support.fakes import Tripwire
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import CODEC
 

@@ -28,10 +28,10 @@ from typing import IO, Any
 import psycopg2
 from pydantic import SecretStr
 
-from tests.backup.postgres_world import MEMORY, SOURCE, Entry, PgWorld, open_world
 from tests.faults.rows import OUT, merge
-from tests.stores.objects.directory import DirectoryObjects
-from tests.wait import wait_until
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.setups.postgres_backup import MEMORY, SOURCE, Entry, PgWorld, open_world
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind, parse_target
 from tiering.backup.postgres.clusters import scan_of

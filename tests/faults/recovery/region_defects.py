@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-from tests.regions.world import EAST, WEST, World
-from tests.wait import wait_until
+from tests.support.setups.two_regions import EAST, WEST, World
+from tests.support.wait import wait_until
 from tiering.regions.config import read_region_policy
 from tiering.regions.failover import open_failover
 from tiering.regions.lease import RegionLease

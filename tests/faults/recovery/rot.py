@@ -26,9 +26,9 @@ from typing import Any
 from pydantic import SecretStr
 from pymongo import MongoClient
 
-from tests.backup.postgres_world import MEMORY, SOURCE, PgWorld
 from tests.faults.recovery.rot_world import RotWorld, Step, open_rot_world
 from tests.faults.rows import OUT, merge
+from tests.support.setups.postgres_backup import MEMORY, SOURCE, PgWorld
 from tiering import errors
 from tiering.backup.lake import restore as restore_lake
 from tiering.backup.mongo import restore as restore_mongo

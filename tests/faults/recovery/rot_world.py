@@ -22,12 +22,12 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 from redis import RedisCluster
 
-from tests.backup.postgres_world import MEMORY, SOURCE, PgWorld
 from tests.faults.recovery.mongo_pitr import Archiver
-from tests.lifecycle.world import World as LakeWorld
-from tests.lifecycle.world import days_ago
-from tests.lifecycle.world import open_world as open_lake_world
-from tests.wait import wait_until
+from tests.support.setups.postgres_backup import MEMORY, SOURCE, PgWorld
+from tests.support.setups.table_dataset import World as LakeWorld
+from tests.support.setups.table_dataset import days_ago
+from tests.support.setups.table_dataset import open_world as open_lake_world
+from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files

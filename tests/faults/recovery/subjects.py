@@ -23,10 +23,10 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 from redis import RedisCluster
 
-from tests.backup.postgres_world import DATABASE, MEMORY, SOURCE, PgWorld
 from tests.faults.recovery.mongo_pitr import Archiver
-from tests.stores.objects.directory import DirectoryObjects
-from tests.wait import wait_until
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.setups.postgres_backup import DATABASE, MEMORY, SOURCE, PgWorld
+from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files

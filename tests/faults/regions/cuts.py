@@ -33,9 +33,9 @@ import pytest
 
 from tests.faults.regions.pair import Pair, Rows, Writer, execute, open_pair
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_interruptible
-from tests.regions.world import EAST, POLICY
-from tests.wait import wait_until
+from tests.support.interrupts import run_interruptible
+from tests.support.setups.two_regions import EAST, POLICY
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.stores.postgres.programs import PgTools
 from tiering.embedded import Stack

@@ -17,8 +17,8 @@ from pymongo.errors import PyMongoError
 from redis import RedisCluster
 from redis.exceptions import RedisClusterException, RedisError
 
-from tests.regions.world import EAST, POLICY, RULES, STORES, WEST
-from tests.wait import wait_until
+from tests.support.setups.two_regions import EAST, POLICY, RULES, STORES, WEST
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.regions.link import RegionLink
 from tiering.embedded.stack import REGIONS, SERVICES

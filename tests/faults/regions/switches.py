@@ -12,8 +12,8 @@ from statistics import median
 
 from tests.faults.regions.pair import Documents, Keys, Pair, Rows, Writer, open_pair
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_interruptible
-from tests.regions.world import POLICY
+from tests.support.interrupts import run_interruptible
+from tests.support.setups.two_regions import POLICY
 from tiering.model.regions import Step
 from tiering.regions.failover import open_failover, switch
 

@@ -24,7 +24,7 @@ from tests.faults.tables.grounds import WORKS, TableGround, epoch, open_ground
 from tests.faults.tables.journal import Key
 from tests.faults.tables.shapes import BARS
 from tests.faults.verdict import Verdict
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.model import Policies
 from tiering.settings import Settings

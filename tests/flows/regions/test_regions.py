@@ -18,9 +18,9 @@ from flows.regions import ALONE, failback, failover, region_drill, replication
 from tasks.drill import APPROVAL_ATTEMPTS
 from tests.faults.recovery.region_defects import guarded
 from tests.flows.late_approval import approve_late
-from tests.flows.world import answered, artifact, environment, upstream_tasks
-from tests.regions.world import open_regions
-from tests.stores.faulty_proxy import Fault, FaultyProxy
+from tests.support.servers.faulty_proxy import Fault, FaultyProxy
+from tests.support.setups.flow_runs import answered, artifact, environment, upstream_tasks
+from tests.support.setups.two_regions import open_regions
 from tiering.embedded import Stack
 from tiering.model.regions import Step
 from tiering.model.watched import Series

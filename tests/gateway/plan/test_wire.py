@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.gateway.fuzz import CATALOG, fuzz
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering.gateway.plan import wire
 from tiering.gateway.plan.commands import reach_of
 from tiering.gateway.plan.filters import EVERYTHING

@@ -7,7 +7,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-from tests.builders import dataset
+from tests.support.builders import dataset
 from tiering.ingest.files.api import prepare_all
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation, ParseProblems, parse_notation

@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.ingest.files.parsing import prepared, read
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering import errors
 from tiering.ingest.files.plan.units import parse_unit
 from tiering.ingest.files.plan.values import NOISE, Notation, ParseProblems, read_numbers

@@ -12,8 +12,8 @@ import pyarrow.parquet as pq
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.world import World, days_ago, open_world
-from tests.older_postgres import older_postgres
+from tests.support.servers.older_postgres import older_postgres
+from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering import errors
 from tiering.ingest.files.api import load, load_file, prepare, target_of
 from tiering.ingest.files.plan.columns import ColumnOptions

@@ -14,7 +14,7 @@ import pytest
 from pyarrow import feather
 
 from tests.ingest.files.parsing import PRICES, prepared, read
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering import errors
 from tiering.ingest.files import text
 from tiering.ingest.files.api import prepare

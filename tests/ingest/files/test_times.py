@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.ingest.files.parsing import prepared, read
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering import errors
 from tiering.ingest.files import text
 from tiering.ingest.files.plan import clocks, dates, timeframes

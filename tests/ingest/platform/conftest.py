@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.ingest.platform.adoption import Adoption, open_adoption
+from tests.support.setups.adoption import Adoption, open_adoption
 from tiering.embedded import Stack
 from tiering.settings import Settings
 

@@ -12,10 +12,10 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
-from tests.ingest.platform.adoption import Adoption, assert_migrated, quiet
-from tests.ingest.platform.platform_database import LATE
-from tests.lifecycle.world import POLICIES
-from tests.wait import wait_until
+from tests.support.setups.adoption import Adoption, assert_migrated, quiet
+from tests.support.setups.platform_database import LATE
+from tests.support.setups.table_dataset import POLICIES
+from tests.support.wait import wait_until
 from tiering.cli.commands import run
 from tiering.ingest.platform import api as ops
 from tiering.ingest.platform import documents, reading

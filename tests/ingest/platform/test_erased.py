@@ -6,8 +6,8 @@ from datetime import timedelta
 
 import pytest
 
-from tests.ingest.platform.adoption import Adoption, quiet
-from tests.ingest.platform.platform_database import LATE
+from tests.support.setups.adoption import Adoption, quiet
+from tests.support.setups.platform_database import LATE
 from tiering.erasure.api import erase, plan_erasure
 from tiering.erasure.plan import DataSubject
 from tiering.ingest.platform import api as ops

@@ -12,8 +12,8 @@ import pytest
 from bson import ObjectId, json_util
 
 from tests.cli.test_commands import environment
-from tests.ingest.platform.adoption import Adoption, assert_migrated, quiet
-from tests.ingest.platform.platform_database import PASSWORD
+from tests.support.setups.adoption import Adoption, assert_migrated, quiet
+from tests.support.setups.platform_database import PASSWORD
 from tiering.cli.commands import run
 from tiering.errors import BadArgument
 from tiering.ingest.platform import api as ops

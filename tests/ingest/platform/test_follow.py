@@ -15,9 +15,9 @@ import pytest
 from pydantic import SecretStr
 
 from tests.cli.test_commands import environment
-from tests.ingest.platform.adoption import Adoption, assert_migrated, quiet
-from tests.ingest.platform.platform_database import AGGREGATED, EARLY, HOURS, LATE, identity
-from tests.wait import wait_until
+from tests.support.setups.adoption import Adoption, assert_migrated, quiet
+from tests.support.setups.platform_database import AGGREGATED, EARLY, HOURS, LATE, identity
+from tests.support.wait import wait_until
 from tiering.access import NEWS, open_sync_access
 from tiering.cli.commands import run
 from tiering.ingest.platform import api as ops

@@ -12,10 +12,10 @@ from uuid import uuid4
 
 import pytest
 
-from tests.access.world import EASY
-from tests.ingest.platform.adoption import open_adoption, quiet
-from tests.ingest.platform.platform_database import HOURS, LATE
-from tests.lifecycle.world import POLICIES
+from tests.support.setups.access_client import EASY
+from tests.support.setups.adoption import open_adoption, quiet
+from tests.support.setups.platform_database import HOURS, LATE
+from tests.support.setups.table_dataset import POLICIES
 from tiering.access import INFERENCE, SESSION, open_sync_access
 from tiering.ingest.platform import api
 from tiering.ingest.platform.stores.mongo import HOME

@@ -10,9 +10,9 @@ import sys
 import pytest
 
 from tests.cli.test_commands import environment
-from tests.ingest.platform.platform_database import LATE, PlatformDatabase, identity
 from tests.ingest.platform.test_samples import source as source
-from tests.originals.tiers import cool
+from tests.support.move_units import cool
+from tests.support.setups.platform_database import LATE, PlatformDatabase, identity
 from tests.upgrade.test_state import check_out
 from tiering.cli.commands import run
 from tiering.context import opened

@@ -11,13 +11,13 @@ import pytest
 from bson import Binary, Decimal128, Int64, MinKey, Regex
 from pydantic import SecretStr
 
-from tests.backup.mongo.standalone import standalone_mongo
 from tests.cli.test_commands import environment
-from tests.gateway.world import World
-from tests.ingest.platform.adoption import quiet
-from tests.ingest.platform.platform_database import LATE, PASSWORD, PlatformDatabase
 from tests.originals.contents import contents
-from tests.originals.tiers import NOW, cool
+from tests.support.move_units import NOW, cool
+from tests.support.servers.standalone_mongo import standalone_mongo
+from tests.support.setups.adoption import quiet
+from tests.support.setups.gateway import World
+from tests.support.setups.platform_database import LATE, PASSWORD, PlatformDatabase
 from tiering import errors
 from tiering.cli.commands import run
 from tiering.erasure.api import erase

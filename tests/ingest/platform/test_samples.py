@@ -11,10 +11,10 @@ import pytest
 from bson import ObjectId
 from pymongo import MongoClient
 
-from tests.access.world import EASY
 from tests.cli.test_commands import environment
-from tests.ingest.platform.platform_database import HOURS
-from tests.lifecycle.world import POLICIES
+from tests.support.setups.access_client import EASY
+from tests.support.setups.platform_database import HOURS
+from tests.support.setups.table_dataset import POLICIES
 from tiering.access import open_sync_access
 from tiering.cli.commands import run
 from tiering.context import opened

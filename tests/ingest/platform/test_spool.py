@@ -9,7 +9,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.text.difficult import TEXTS
+from tests.support.difficult import TEXTS
 from tiering.errors import StoreFull
 from tiering.ingest.platform.stores.spool import open_spool
 

@@ -6,8 +6,8 @@ from datetime import datetime
 
 import pytest
 
-from tests.ingest.platform.adoption import Adoption, assert_migrated, quiet
-from tests.ingest.platform.platform_database import LATE
+from tests.support.setups.adoption import Adoption, assert_migrated, quiet
+from tests.support.setups.platform_database import LATE
 from tiering.errors import PermanentError
 from tiering.ingest.platform import api as ops
 from tiering.ingest.platform.api import follow_once, go_back, switch

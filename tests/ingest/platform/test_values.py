@@ -10,8 +10,8 @@ from decimal import Decimal
 import pytest
 
 from tests.ingest.files.parsing import read
-from tests.ingest.platform.platform_database import AGGREGATED, HOURS, identity
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
+from tests.support.setups.platform_database import AGGREGATED, HOURS, identity
 from tiering import errors
 from tiering.ingest.files.plan.bar_units import decide_batches
 from tiering.ingest.platform.plan import records, users

@@ -9,9 +9,9 @@ import pyarrow as pa
 import pytest
 from psycopg2 import sql
 
-from tests.builders import dataset, unit
-from tests.lifecycle.documents.document_world import open_documents
-from tests.lifecycle.world import days_ago
+from tests.support.builders import dataset, unit
+from tests.support.setups.document_dataset import open_documents
+from tests.support.setups.table_dataset import days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import unexpected_rows

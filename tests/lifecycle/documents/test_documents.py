@@ -11,9 +11,9 @@ from datetime import timedelta
 import bson
 import pytest
 
-from tests.lifecycle.documents.document_world import DocumentWorld, open_documents, raw
-from tests.lifecycle.world import NOW, days_ago
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
+from tests.support.setups.document_dataset import DocumentWorld, open_documents, raw
+from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.planning.survey import survey

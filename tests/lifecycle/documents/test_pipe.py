@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.lifecycle.documents.document_world import DocumentWorld, open_documents, raw
-from tests.lifecycle.world import NOW, days_ago
+from tests.support.setups.document_dataset import DocumentWorld, open_documents, raw
+from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import collections

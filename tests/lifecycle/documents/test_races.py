@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.lifecycle.documents.document_world import ANCHOR, DocumentWorld, open_documents, raw
-from tests.lifecycle.world import NOW, days_ago
+from tests.support.setups.document_dataset import ANCHOR, DocumentWorld, open_documents, raw
+from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import locations

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from pymongo.database import Database
 
-from tests.children import GO, kill_after
-from tests.lifecycle.documents.document_world import DocumentWorld, open_documents, raw
-from tests.lifecycle.world import NOW, days_ago
-from tests.seeds import choose_seed
+from tests.support.children import GO, kill_after
+from tests.support.seeds import choose_seed
+from tests.support.setups.document_dataset import DocumentWorld, open_documents, raw
+from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.maintenance import rehydrate

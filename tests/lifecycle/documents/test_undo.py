@@ -8,8 +8,8 @@ from datetime import timedelta
 import bson
 import pytest
 
-from tests.lifecycle.documents.document_world import open_documents, raw
-from tests.lifecycle.world import NOW, days_ago
+from tests.support.setups.document_dataset import open_documents, raw
+from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.sweep import sweep
 from tiering.lifecycle.undo.undo_unit import return_to_superseded, return_unit

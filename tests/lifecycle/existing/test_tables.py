@@ -8,8 +8,8 @@ import psycopg2
 import pytest
 from pymongo import MongoClient
 
-from tests.lifecycle.rows.shop import Shop
-from tests.together.installation import NOW
+from tests.support.setups.installation import NOW
+from tests.support.setups.shop import Shop
 from tiering import errors
 from tiering.stores.postgres import locks
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.builders import dataset, residence, unit
+from tests.support.builders import dataset, residence, unit
 from tiering import errors
 from tiering.lifecycle.plan.backfill import plan_backfill, require_due_for_lake
 from tiering.model import State, Tier, Transition

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 
-from tests.builders import NOW, dataset, residence
 from tests.policy.strategies import ledgers
+from tests.support.builders import NOW, dataset, residence
 from tiering.lifecycle.plan.estimates import GIB, MoveEstimate, MoveEstimator, MoveSample, learn
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.model import Dataset, Prices, Residence, Span, StorageClass, Tier, Transition

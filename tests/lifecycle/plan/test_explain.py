@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.builders import NOW, dataset, policy, residence, unit
 from tests.lifecycle.plan.test_moves import BARS, apply, plan_one
 from tests.policy.strategies import ledgers, recent_instants
+from tests.support.builders import NOW, dataset, policy, residence, unit
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import collect
 from tiering.model import Dataset, Move, Pin, Placement, Residence, Span, State, Stay, StorageClass, Tier, Transition

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.builders import NOW, dataset, policy, residence, unit
 from tests.policy.strategies import later, ledgers, recent_instants
+from tests.support.builders import NOW, dataset, policy, residence, unit
 from tiering.errors import VerificationError
 from tiering.lifecycle.plan.moves import OPEN, check_plan, next_storage, plan_moves
 from tiering.model import Dataset, Move, Plan, Residence, Span, State, Stay, Tier, Transition

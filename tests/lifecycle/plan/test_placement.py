@@ -10,8 +10,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tests import builders
 from tests.policy import strategies
+from tests.support import builders
 from tiering.lifecycle.plan.placement import (
     NO_PINS,
     WEIGHTS,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.lifecycle.rows.shop import Shop
+from tests.support.setups.shop import Shop
 
 
 @pytest.fixture

@@ -7,10 +7,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.lifecycle.rows.shop import FAMILY
 from tests.lifecycle.rows.test_moves import require_positive
-from tests.together.installation import NOW
-from tests.wait import wait_until
+from tests.support.setups.installation import NOW
+from tests.support.setups.shop import FAMILY
+from tests.support.wait import wait_until
 from tiering.stores.postgres.rows.obstacles import SKIP_TRIGGER
 
 slow = pytest.mark.slow

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.lifecycle.rows.shop import FAMILY, write_suite
-from tests.together.installation import NOW
+from tests.support.setups.installation import NOW
+from tests.support.setups.shop import FAMILY, write_suite
 
 DEFINITIONS = """SELECT c.oid, relfilenode, relnatts, relchecks, relreplident, relacl::text,
                         ARRAY(SELECT xmin::text FROM pg_trigger WHERE tgrelid = c.oid ORDER BY oid)

@@ -6,10 +6,10 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.lifecycle.rows.shop import FAMILY, Shop
 from tests.lifecycle.rows.test_faults import interrupt
-from tests.together.installation import NOW
-from tests.wait import wait_until
+from tests.support.setups.installation import NOW
+from tests.support.setups.shop import FAMILY, Shop
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import Budgets, open_access
 from tiering.embedded import Stack

@@ -7,8 +7,8 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from tests.lifecycle.world import NOW, days_ago, open_world
-from tests.wait import wait_until
+from tests.support.setups.table_dataset import NOW, days_ago, open_world
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install

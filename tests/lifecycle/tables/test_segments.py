@@ -8,8 +8,8 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
-from tests.lifecycle.world import days_ago, open_world, own_policies
-from tests.stores.postgres.pg_tables import connect, describe, make_torture, run
+from tests.support.pg_tables import connect, describe, make_torture, run
+from tests.support.setups.table_dataset import days_ago, open_world, own_policies
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install

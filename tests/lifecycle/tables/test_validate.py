@@ -10,8 +10,8 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from psycopg2.extras import execute_values
 
-from tests.builders import bars, dataset, unit
-from tests.lifecycle.world import World, days_ago, open_world
+from tests.support.builders import bars, dataset, unit
+from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint

@@ -21,7 +21,7 @@ from bson.objectid import ObjectId
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.stores.bson.bson_torture import (
+from tests.support.bson_torture import (
     KEPT,
     OBJECT_ID,
     RAW_ONLY,

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering.errors import AlreadyExists, CorruptCopy, NotFound, TieringError
 from tiering.stores.ports import ObjectStore
 

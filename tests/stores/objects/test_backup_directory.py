@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.seeds import choose_seed
 from tests.stores.objects.contract_objects import ObjectStoreContract, fetched, put
+from tests.support.seeds import choose_seed
 from tiering import errors
 from tiering.stores.objects.directory import INCOMING, MARKER, BackupDirectory
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 from pydantic import SecretStr
 
-from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.stores.objects.contract_objects import ObjectStoreContract, fetched, put
+from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tiering import errors
 from tiering.settings import Settings
 from tiering.stores.objects.classes import COPIED_FROM

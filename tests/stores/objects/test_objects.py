@@ -25,10 +25,10 @@ import pytest
 from botocore import exceptions as boto
 from pydantic import SecretStr
 
-from tests.growth import calls
-from tests.stores.faulty_proxy import Fault, FaultyProxy, http_answer
 from tests.stores.objects.contract_objects import ObjectStoreContract, fetched, put
-from tests.stores.objects.directory import DirectoryObjects
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.growth import calls
+from tests.support.servers.faulty_proxy import Fault, FaultyProxy, http_answer
 from tiering import errors
 from tiering.settings import Settings
 from tiering.stores.objects.client import TIMEOUT_SECONDS

@@ -13,8 +13,8 @@ from pathlib import Path
 import httpx
 import yaml
 
-from tests.embedded.etcd import run_server, start_etcd
-from tests.wait import wait_until
+from tests.support.servers.etcd import run_server, start_etcd
+from tests.support.wait import wait_until
 from tiering.embedded.certificates import make_certificate
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import chown_to_nobody

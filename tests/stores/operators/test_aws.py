@@ -13,8 +13,8 @@ import boto3
 import pytest
 from botocore.validate import validate_parameters
 
-from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.stores.http_proxy import Answer, http_proxy
+from tests.support.servers.http_proxy import Answer, http_proxy
+from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tiering import errors
 from tiering.stores.operators import aurora, elasticache
 from tiering.stores.operators.opening import open_postgres_operator, open_redis_operator

@@ -13,11 +13,11 @@ import pytest
 import yaml
 from pydantic import SecretStr
 
-from tests.embedded.etcd import ETCD
 from tests.faults.regions.pair import execute
 from tests.infra.checkers import INFRA
 from tests.stores.operators.apiserver import APISERVER, NAMESPACE, open_apiserver
-from tests.wait import wait_until
+from tests.support.servers.etcd import ETCD
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.embedded.regions import RegionStack

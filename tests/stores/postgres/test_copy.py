@@ -14,7 +14,7 @@ import pyarrow as pa
 import pytest
 from psycopg2 import sql
 
-from tests.stores.postgres.pg_tables import (
+from tests.support.pg_tables import (
     BARS_KEY,
     connect,
     describe,

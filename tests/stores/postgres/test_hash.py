@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from tests.stores.postgres.pg_tables import BARS_KEY, connect, describe, make_bars, run
+from tests.support.pg_tables import BARS_KEY, connect, describe, make_bars, run
 from tiering.errors import SchemaMismatch
 from tiering.model import Column, Fingerprint
 from tiering.settings import Settings

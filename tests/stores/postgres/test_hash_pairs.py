@@ -19,8 +19,8 @@ import pyarrow as pa
 import pytest
 from psycopg2 import sql
 
-from tests.seeds import choose_seed
-from tests.stores.postgres.pg_tables import connect, describe, run
+from tests.support.pg_tables import connect, describe, run
+from tests.support.seeds import choose_seed
 from tiering.stores.postgres.connection import execute, fetch
 from tiering.stores.postgres.copy import prepare_session, read_batches
 from tiering.stores.postgres.fingerprint import fingerprint_batches, fingerprint_query, parse_fingerprint

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.text.difficult import TEXTS, covers
+from tests.support.difficult import TEXTS, covers
 from tiering.stores.postgres.restore_settings import configure_recovery, remove_restore_settings
 
 OWN = "archive_command = 'cp %p /archive'\nwork_mem = '8MB'\n"

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
-from tests.access.world import client, run
-from tests.lifecycle.world import days_ago, open_world
+from tests.support.setups.access_client import client, run
+from tests.support.setups.table_dataset import days_ago, open_world
 from tiering.model import Transition
 from tiering.settings import Settings
 

@@ -9,8 +9,8 @@ import asyncpg
 import pytest
 from pydantic import SecretStr
 
-from tests.access.world import run
-from tests.lifecycle.world import open_world
+from tests.support.setups.access_client import run
+from tests.support.setups.table_dataset import open_world
 from tiering.access.stores.cache.trust import CacheTrust
 from tiering.access.stores.postgres import AsyncPostgres, connection_arguments
 from tiering.stores.postgres.connection import Postgres, execute, fetch

@@ -12,8 +12,8 @@ import pytest
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
-from tests.builders import BAR_COLUMNS, bars, dataset, unit
-from tests.embedded.timescale import Timescale, find_missing_program
+from tests.support.builders import BAR_COLUMNS, bars, dataset, unit
+from tests.support.servers.timescale import Timescale, find_missing_program
 from tiering.embedded import Stack
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Span, Tier, Unit

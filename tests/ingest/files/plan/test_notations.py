@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from tests.seeds import choose_seed
+from tests.support.seeds import choose_seed
 from tiering import errors
 from tiering.ingest.files.plan import dates, names, numbers
 from tiering.ingest.files.plan.values import Notation, ParseProblems, read_numbers

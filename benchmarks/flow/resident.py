@@ -1,0 +1,89 @@
+"""What our processes beside Prefect's server cost: a run, an hour without work, and memory."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from statistics import median
+from typing import TYPE_CHECKING
+
+from benchmarks.rows import Row, at_most
+from deployments import bringup
+from tests.support.wait import wait_until
+from tiering.embedded.processes import find_descendants, stop
+from tiering.embedded.progress import measure_work
+
+if TYPE_CHECKING:
+    from benchmarks.flow.runs import Api
+    from benchmarks.ground import Ground
+    from tiering.embedded import Stack
+
+NAMES = ("flow.dry_run_cpu_s", "flow.idle_hour_cpu_s", "flow.resident_mb")
+DRY_RUN_SECONDS_MAX, IDLE_HOUR_SECONDS_MAX, RESIDENT_MB_MAX = 1.5, 60.0, 450.0
+
+
+def measure(ground: Ground, stack: Stack, api: Api, dry_run: Callable[[], object]) -> Iterator[Row]:
+    """Measure the processes of a stack that has just been used, and finally a run without the fork server."""
+    idle_seconds = ground.size(5, 90)
+    ground.say(f"{idle_seconds} seconds without a run")
+    wait_until(lambda: not api.post("/flow_runs/filter", flow_runs=BUSY), "runs to end")
+    resident, worker = (stack.state.process(name) for name in (bringup.FORK_SERVER, bringup.WORKER))
+    assert resident is not None, "the stack is up"
+    assert worker is not None, "the stack is up"
+    before, _ = measure_work([resident.pid, worker.pid])
+    time.sleep(idle_seconds)
+    idle = (measure_work([resident.pid, worker.pid])[0] - before) / idle_seconds * 3600
+    ours = [resident.pid, worker.pid, *(child.pid for child in find_descendants(resident.pid))]
+    memory = sum(_proportional_mb(pid) for pid in ours)
+
+    ground.say("a dry run as a fork of the fork server, and without it")
+    warm = median(_seconds_of(ours, dry_run) for _ in range(ground.repeats + 1))
+    stop(resident, signal.SIGTERM, 30.0)
+    cold = median(_seconds_of(ours, dry_run) for _ in range(ground.repeats))
+    note = "hot-to-warm/market-data with dry_run: the run's processes, without Prefect's server"
+    yield at_most("flow.dry_run_cpu_s", "s", warm, DRY_RUN_SECONDS_MAX, note, cold, "python -m prefect.engine")
+    due = _runs_of_an_hour(api)
+    note = (
+        f"services and worker, {idle:.0f} s (from {idle_seconds} s idle); {due} scheduled runs of an hour, as dry runs"
+    )
+    yield at_most("flow.idle_hour_cpu_s", "s", idle + due * warm, IDLE_HOUR_SECONDS_MAX, note, None, "")
+    note = "fork server, services and worker: proportional set size"
+    yield at_most("flow.resident_mb", "MB", memory, RESIDENT_MB_MAX, note, None, "")
+
+
+BUSY = {"state": {"type": {"any_": ["RUNNING", "PENDING"]}}}
+
+
+def _seconds_of(ours: list[int], dry_run: Callable[[], object]) -> float:
+    """Count the CPU seconds of exited children; one of our long-lived processes has reaped each of a run's."""
+    before = _ended_seconds(ours)
+    dry_run()
+    wait_until(lambda: _ended_seconds(ours) > before, "the run's processes to end")
+    time.sleep(1)
+    return _ended_seconds(ours) - before
+
+
+def _ended_seconds(ours: list[int]) -> float:
+    ticks = 0
+    for pid in ours:
+        with suppress(OSError):
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            ticks += int(fields[13]) + int(fields[14])
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def _proportional_mb(pid: int) -> float:
+    lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
+
+
+def _runs_of_an_hour(api: Api) -> int:
+    now = datetime.now(UTC)
+    due = {"after_": now.isoformat(), "before_": (now + timedelta(hours=1)).isoformat()}
+    scheduled = {"expected_start_time": due, "state": {"type": {"any_": ["SCHEDULED"]}}}
+    return len(api.post("/flow_runs/filter", flow_runs=scheduled))

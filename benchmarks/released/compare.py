@@ -1,0 +1,131 @@
+"""A day of bars, a unit of documents and a small query, beside the last release on the same servers."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from benchmarks.flow.commands import COMMAND, cpu_seconds
+from benchmarks.ground import VARIABLES, Ground, as_values
+from benchmarks.growth.cost import FLAT
+from benchmarks.moves import bars
+from benchmarks.moves.documents import BARS_FOR_EACH
+from benchmarks.rows import WITH_MONGO, Group, Row, alternate, higher, lower
+from benchmarks.world import PROJECT
+from tests.upgrade.test_state import check_out
+
+RELEASE = "647879d"
+DAY, DOCUMENTS, QUERY = "released.day_cpu_s", "released.documents_per_s", "released.small_query_cpu_s"
+TENFOLD = ("growth.tenfold_day_cpu_per_row", "growth.tenfold_day_rss_mb")
+STATEMENT = "SELECT count(*), max(close) FROM market_bars WHERE symbol = '600007.SH'"
+_numbers = itertools.count(1)
+
+
+def _pairs(ground: Ground, side: Callable[[Path], Callable[[], Any]], *, warm_up: bool) -> list[tuple[Any, Any]]:
+    released = check_out(RELEASE, with_benchmarks=True)
+    compiling = [sys.executable, "-m", "tiering.stores.kernels"]  # or its first run would be timed with that
+    subprocess.run(compiling, cwd=released, env=_environment(released), check=True)
+    return alternate(side(PROJECT), side(released), ground.pairs, warm_up=warm_up)
+
+
+def _environment(project: Path) -> dict[str, str]:
+    return os.environ | VARIABLES | {"PYTHONPATH": str(project), "GX_ANALYTICS_ENABLED": "false"}
+
+
+def _job(ground: Ground, project: Path, job: str, database: str, **arguments: Any) -> Any:
+    done = subprocess.run(
+        [sys.executable, "-P", str(Path(__file__).with_name("job.py")), job],
+        input=json.dumps({"values": as_values(ground.place(database)), **arguments}),
+        stdout=subprocess.PIPE,
+        text=True,
+        cwd=project,
+        env=_environment(project),
+        check=True,
+    )
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def _create(ground: Ground, template: str | None = None) -> str:
+    ground.create(name := f"released_{next(_numbers)}", template)
+    return name
+
+
+def _filled(ground: Ground, project: Path, symbols: int) -> str:
+    _job(ground, project, "fill_day", name := _create(ground), symbols=symbols, seed=ground.seed)
+    return name
+
+
+def _move_day(ground: Ground, project: Path, database: str) -> dict[str, Any]:
+    ground.settle()
+    return dict(_job(ground, project, "move_day", database, postgres=ground.stack.state.processes()["postgres"].pid))
+
+
+def day(ground: Ground) -> Iterator[Row]:
+    symbols = ground.rows // bars.SESSION_MINUTES
+
+    def once(project: Path, template: str) -> dict[str, float]:
+        seconds = _move_day(ground, project, name := _create(ground, template))["seconds"]
+        ground.drop(name)
+        ground.say(f"{project.name}: {sum(seconds.values()):.1f} CPU seconds")
+        return seconds
+
+    pairs = _pairs(ground, lambda project: partial(once, project, _filled(ground, project, symbols)), warm_up=False)
+    steps = " against ".join(
+        ", ".join(f"{step} {median(one[step] for one in side):.1f}" for step in side[0])
+        for side in zip(*pairs, strict=True)
+    )
+    totals = [(sum(ours.values()), sum(theirs.values())) for ours, theirs in pairs]
+    yield lower(DAY, "s", totals, RELEASE, 0.45, f"{symbols:,} symbols, hot to compressed to the lake: {steps}")
+
+
+def tenfold_day(ground: Ground) -> Iterator[Row]:
+    """Move a day with ten times the symbols, beside the usual one."""
+    found = []
+    for symbols in (factor * ground.rows // bars.SESSION_MINUTES for factor in (1, 10)):
+        moved = _move_day(ground, PROJECT, name := _filled(ground, PROJECT, symbols))
+        ground.drop(name)
+        ground.say(f"{symbols:,} symbols: {moved}")
+        found.append((1e6 * sum(moved["seconds"].values()) / symbols / bars.SESSION_MINUTES, moved["rss_mb"]))
+    for name, unit, usual, tenfold in zip(TENFOLD, ("µs", "MB"), *found, strict=True):
+        yield lower(name, unit, [(tenfold, usual)], "a tenth of it", FLAT, f"{symbols:,} symbols, hot to the lake")
+
+
+def documents(ground: Ground) -> Iterator[Row]:
+    count = max(2000, ground.rows // BARS_FOR_EACH)
+
+    def rate(project: Path) -> float:
+        seconds = _job(ground, project, "move_documents", name := _create(ground), count=count, seed=ground.seed)
+        ground.drop(name)
+        ground.say(f"{project.name}: {seconds:.1f} s")
+        return float(count / seconds)
+
+    pairs = _pairs(ground, lambda project: partial(rate, project), warm_up=False)
+    note = f"{count:,} documents to the lake and out of MongoDB; only ours are kept in a trash collection"
+    yield higher(DOCUMENTS, "documents/s", pairs, RELEASE, 3.0, note)
+
+
+def small_query(ground: Ground) -> Iterator[Row]:
+    def side(project: Path) -> Callable[[], float]:
+        _move_day(ground, project, name := _filled(ground, project, bars.SYMBOLS))
+        variables = {f"TIERING_{key.upper()}": value for key, value in as_values(ground.place(name)).items()}
+        variables |= {"TIERING_POLICIES": str(project / "deployments" / "policies.yaml"), "PYTHONPATH": str(project)}
+        return partial(cpu_seconds, ground.directory, os.environ | variables, COMMAND, "query", STATEMENT)
+
+    note = "the whole process of `tiering query`, over two hot days and one in the lake"
+    yield lower(QUERY, "s", _pairs(ground, side, warm_up=True), RELEASE, 0.4, note)
+
+
+GROUPS = (
+    Group((DAY,), day, full_only=(DAY,)),
+    Group(TENFOLD, tenfold_day, full_only=TENFOLD),
+    Group((DOCUMENTS,), documents, full_only=(DOCUMENTS,), services=WITH_MONGO),
+    Group((QUERY,), small_query),
+)

@@ -1,0 +1,108 @@
+"""The rows of the benchmark report: our value, a peer's, and the target."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from statistics import median
+from typing import TypeVar
+
+from benchmarks.ground import Ground
+
+Result = TypeVar("Result")
+WITH_MONGO = ("postgres", "s3", "mongo")
+
+
+@dataclass(frozen=True)
+class Row:
+    """One line. A row without a target (`bar`) is for information and `ok`; `note` says how it was measured.
+
+    `ours` is None if it was not measured. `full_bar` is a target that was not evaluated, as it needs full size.
+    """
+
+    name: str
+    unit: str
+    ours: float | None
+    peer: float | None
+    peer_name: str
+    ratio: float | None
+    bar: float | None
+    ok: bool
+    note: str = ""
+    full_bar: float | None = None
+
+    def without_verdict(self) -> Row:
+        """The row for information only, measured at a size for which its target says nothing."""
+        return replace(self, bar=None, ok=True, full_bar=self.bar)
+
+    def as_json(self) -> dict[str, object]:
+        """The row as build/bench.json keeps it."""
+        numbers = {"ours": rounded(self.ours), "peer": rounded(self.peer)}
+        told = {"peer_name": self.peer_name, "ratio": rounded(self.ratio), "bar": self.bar, "ok": self.ok}
+        return {"name": self.name, "unit": self.unit, **numbers, **told, "full_bar": self.full_bar, "note": self.note}
+
+
+@dataclass(frozen=True)
+class Group:
+    """Rows that are measured together, in this order, by one process.
+
+    Attributes:
+        full_only: the rows whose targets are evaluated only at full size.
+        services: the servers of `Ground.stack` that it needs.
+    """
+
+    names: tuple[str, ...]
+    run: Callable[[Ground], Iterator[Row]]
+    full_only: tuple[str, ...] = ()
+    services: tuple[str, ...] = ("postgres", "s3")
+
+
+def rounded(number: float | None) -> float | None:
+    """Round to four significant digits."""
+    return None if number is None else float(f"{number:.4g}")
+
+
+def alternate(
+    ours: Callable[[], Result], peer: Callable[[], Result], repeats: int, *, warm_up: bool = True
+) -> list[tuple[Result, Result]]:
+    """Run ours, peer, ours, peer … in the same minutes, so that a neighbour on the machine disturbs both alike."""
+    pairs = [(ours(), peer()) for _ in range(repeats + warm_up)]
+    return pairs[warm_up:]
+
+
+def higher(name: str, unit: str, pairs: list[tuple[float, float]], peer_name: str, bar: float | None, note: str) -> Row:
+    """A rate beside a peer's: the median of the pairs' ratios must be at least the target."""
+    ratio = median(ours / peer for ours, peer in pairs)
+    return _row(name, unit, pairs, peer_name, ratio, bar, bar is None or ratio >= bar, note)
+
+
+def lower(name: str, unit: str, pairs: list[tuple[float, float]], peer_name: str, bar: float | None, note: str) -> Row:
+    """A cost beside a peer's: the median of the pairs' ratios must be at most the target."""
+    ratio = median(ours / peer for ours, peer in pairs)
+    return _row(name, unit, pairs, peer_name, ratio, bar, bar is None or ratio <= bar, note)
+
+
+def at_most(name: str, unit: str, ours: float, bar: float | None, note: str, peer: float | None, peer_name: str) -> Row:
+    """A value that must stay under an absolute target; a peer's is shown beside it."""
+    ratio = ours / peer if peer else None
+    return Row(name, unit, ours, peer, peer_name, ratio, bar, bar is None or ours <= bar, note)
+
+
+def flat(name: str, small: list[float], big: list[float], bar: float, note: str) -> Row:
+    """A cost that must not grow with the rows: medians over several units of 10× and of 1× rows."""
+    ours, peer = median(big), median(small)
+    return Row(name, "s", ours, peer, "ours at 1x rows", ours / peer, bar, ours / peer <= bar, note)
+
+
+def _row(
+    name: str,
+    unit: str,
+    pairs: list[tuple[float, float]],
+    peer_name: str,
+    ratio: float,
+    bar: float | None,
+    ok: bool,
+    note: str,
+) -> Row:
+    ours, peer = median(p[0] for p in pairs), median(p[1] for p in pairs)
+    return Row(name, unit, ours, peer, peer_name, ratio, bar, ok, note)

@@ -1,0 +1,148 @@
+"""A database restored to before a mistake has the rows that it had then, or reconcile reports the difference."""
+
+import pytest
+
+from tests.support import damage, undone
+from tests.support.damage import LAKE_BACKUPS, ROWS, reconcile, sweep, totals
+from tests.support.people import erase
+from tests.support.setups.installation import NOW
+
+WINDOW = "sweep: {restore_window: 7d}\n"
+DELETED = 100
+
+
+def delete(site):
+    site.ok("delete", "visits", "--where", "seen_at < '2025-02-01' AND id % 2 = 0", "--reason", "oops", "--yes",
+            "--at", NOW)  # fmt: skip
+
+
+def merge(site):
+    site.sql("INSERT INTO visits VALUES (1000, 'user-1', '2025-01-11Z', 5)")
+    site.move("visits", "merge")
+
+
+def untier(site):
+    site.ok("untier", "visits")
+
+
+def compact_and_delete(site):
+    site.ok("compact", "--dataset", "visits")
+    delete(site)
+
+
+def slow(*values):
+    return [pytest.param(value, marks=pytest.mark.slow) for value in values]
+
+
+@pytest.mark.parametrize("mistake", [delete, *slow(merge, untier, compact_and_delete)])
+def test_superseded_objects_outlast_the_restore_window(fresh_settings, tmp_path, mistake):
+    site = damage.install(fresh_settings, tmp_path, WINDOW)
+    sweep(site, 3)
+    before = totals(site)
+    with undone.in_postgres(site):
+        mistake(site)
+        assert "a restored database may need it" in sweep(site, 6).out
+
+    done = reconcile(site)
+
+    assert (done.code, totals(site)) == (0, before)
+
+
+@pytest.mark.slow
+def test_the_sweep_deletes_them_afterwards_and_fsck_waits_as_long(fresh_settings, tmp_path):
+    site = damage.install(fresh_settings, tmp_path, WINDOW)
+    original = site.lake_keys()[0]
+    delete(site)
+    site.ok("sweep", "--at", "2026-06-21T12:00Z")
+    site.ok("fsck", "--at", "2026-06-21T12:00Z")
+    assert original in site.lake_keys()
+    site.ok("sweep", "--at", "2200-01-01T00:00Z")
+    assert original not in site.lake_keys()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_backup", [True, False])
+def test_our_own_backups_keep_them_without_a_policy_key(fresh_settings, tmp_path, has_backup):
+    strategy = "backup_strategy: {postgresql: {full: daily 02:00 UTC, retention: 30d}}"
+    site = damage.install(fresh_settings, tmp_path, strategy)
+    original = site.lake_keys()[0]
+    if has_backup:
+        site.ok("backup", "postgresql", "--no-prove")
+    delete(site)
+    reasons = [item["reason"] for item in sweep(site, 29).json["swept"] if item["location"].endswith(original)]
+    assert any("a restored database may need it" in reason for reason in reasons) == has_backup
+
+
+@pytest.mark.slow
+def test_a_swept_object_is_taken_from_the_vault(fresh_settings, tmp_path):
+    site = damage.install(fresh_settings, tmp_path, LAKE_BACKUPS)
+    sweep(site, 3)
+    before, original = totals(site), site.lake_keys()[0]
+    site.ok("backup", "lake", "--no-prove")
+    with undone.in_postgres(site):
+        delete(site)
+        site.destroy_object(original)
+        site.ok("backup", "lake", "--no-prove")
+
+    planned = reconcile(site, "--dry-run")
+    assert original not in site.lake_keys()
+    done = reconcile(site)
+
+    assert (planned.code, done.code, totals(site)) == (0, 0, before)
+
+
+@pytest.mark.slow
+def test_a_substitution_is_reported_with_the_rows_that_differ(fresh_settings, tmp_path):
+    site = damage.install(fresh_settings, tmp_path)
+    sweep(site, 3)
+    original = site.lake_keys()[0]
+    with undone.in_postgres(site):
+        delete(site)
+        site.destroy_object(original)
+
+    planned, done = reconcile(site, "--dry-run"), reconcile(site)
+
+    assert [(ran.code, ran.json["lost_rows"]) for ran in (planned, done)] == [(3, DELETED)] * 2
+    assert "100 rows lost or changed" in done.err
+    assert totals(site)[0] == ROWS - DELETED
+    assert reconcile(site).code == 0
+
+
+@pytest.mark.slow
+def test_a_copy_from_before_a_delete_returns_only_if_the_loss_is_accepted(fresh_settings, tmp_path):
+    site = damage.install(fresh_settings, tmp_path, WINDOW)
+    sweep(site, 3)
+    delete(site)
+    sweep(site, 3)
+    site.destroy_object(next(key for key in site.lake_keys() if "-g2-" in key))
+    later = ("reconcile", "--at", "2026-06-19T12:00Z", "--json")
+
+    assert site.tiering(*later).code == 3
+    assert site.tiering("query", damage.TOTALS).code == 1
+    assert site.tiering(*later, "--accept-loss").json["lost_rows"] == DELETED
+    assert totals(site)[0] == ROWS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mistake", [delete, untier])
+@pytest.mark.parametrize("has_backup", [True, False])
+def test_an_erasure_removes_kept_objects_at_once_and_outlives_the_restore(
+    fresh_settings, tmp_path, mistake, has_backup
+):
+    site = damage.install(fresh_settings, tmp_path, WINDOW + LAKE_BACKUPS)
+    sweep(site, 3)
+    originals = set(site.lake_keys())
+    if has_backup:
+        site.ok("backup", "lake", "--no-prove")
+    with undone.in_postgres(site):
+        mistake(site)
+        assert erase(site, user="user-1").code == 0
+        assert not originals & set(site.lake_keys())
+
+    done = reconcile(site)
+
+    assert not originals & set(site.lake_keys())
+    if has_backup:
+        assert (done.code, site.count("visits"), site.count("visits", "person = 'user-1'")) == (0, ROWS - 60, 0)
+    else:
+        assert done.code == 3

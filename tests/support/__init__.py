@@ -1,0 +1,1 @@
+"""What several test packages and the benchmarks share: builders, waits, `servers` and `setups`. No tests."""

@@ -1,0 +1,1 @@
+"""Servers that only tests start, and proxies that inject faults."""

@@ -1,0 +1,1 @@
+"""Installations and datasets on real servers, ready for a test."""

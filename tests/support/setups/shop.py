@@ -1,0 +1,114 @@
+"""An owner's database with ordinary tables, and beside them their twins, which are never tiered."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing, contextmanager
+
+import psycopg2
+
+from tests.support.setups.installation import NOW, Installation
+
+TABLES = """
+CREATE TABLE customers (id int PRIMARY KEY);
+CREATE TABLE orders (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, number text NOT NULL UNIQUE,
+                     customer int REFERENCES customers DEFERRABLE INITIALLY DEFERRED, buyer text, total int,
+                     doubled int GENERATED ALWAYS AS (2 * total) STORED, created_at timestamp);
+CREATE TABLE items (id int PRIMARY KEY, order_id int REFERENCES orders ON DELETE CASCADE, sku text);
+CREATE TABLE notes (id int PRIMARY KEY, item_id int NOT NULL REFERENCES items ON DELETE RESTRICT, note text);
+CREATE TABLE events (id int PRIMARY KEY, n int, at timestamptz NOT NULL);
+CREATE INDEX ON orders (created_at);
+CREATE INDEX ON items (order_id);
+CREATE INDEX ON notes (item_id);
+CREATE INDEX ON events (at);
+INSERT INTO customers SELECT generate_series(0, 9);
+INSERT INTO orders (number, customer, buyer, total, created_at)
+SELECT 'N' || n, n % 10, 'buyer-number-' || n % 7, n,
+       CASE WHEN n <= 600 THEN timestamp '2025-01-01' + n * interval '2 h' WHEN n < 610 THEN '2026-06-15' END
+FROM generate_series(1, 610) n;
+INSERT INTO items SELECT n, nullif(n / 2, 0), 'sku' || n FROM generate_series(1, 1221) n;
+INSERT INTO notes SELECT n, 3 * n, 'note' || n FROM generate_series(1, 407) n;
+INSERT INTO events SELECT n, n, timestamptz '2025-01-01Z' + n * interval '10 min' FROM generate_series(1, 2000) n;
+INSERT INTO events VALUES (0, 0, '2026-06-15Z');
+"""
+"""600 orders of January and February are due, and 2,000 events of January. Of the other orders, one has no time."""
+
+POLICY = """
+shop: {hot_to_warm: 3mo, compression: 3mo, warm_to_cold: 6mo, retention: 10y}
+sweep: {undo_window: 1d, grace: 1d}
+datasets:
+  notes: {parent: items, table: Shop.notes, key: [id]}
+  items: {parent: orders, table: Shop.items, key: [id]}
+  orders: {class: shop, table: Shop.orders, time_column: created_at, time_zone: UTC, key: [id], unit: 1mo,
+           subject: buyer}
+  events: {class: shop, table: Shop.events, time_column: at, key: [id], unit: 1mo}
+"""
+FAMILY = ("orders", "items", "notes")
+
+
+def write_suite(file, column):
+    """Write a suite that a negative value in a column fails."""
+    expectation = {"type": "expect_column_values_to_be_between", "kwargs": {"column": column, "min_value": 0}}
+    file.write_text(json.dumps({"name": file.stem, "expectations": [expectation]}))
+
+
+class Shop(Installation):
+    @classmethod
+    def open(cls, settings, directory):
+        shop = cls.configured(settings, directory)
+        shop.sql('CREATE SCHEMA "Shop"; CREATE SCHEMA twin')
+        shop.both(TABLES)
+        shop.ok("install")
+        return shop
+
+    def set_policy(self, *replacements):
+        text = POLICY
+        for old, new in replacements:
+            assert old in text, old
+            text = text.replace(old, new)
+        (self.directory / "deployments").mkdir(exist_ok=True)
+        (self.directory / "deployments" / "policies.yaml").write_text(text)
+
+    def add_key(self, dataset, key):
+        """Use the policy with one more key in a dataset."""
+        self.set_policy((f"  {dataset}: {{", f"  {dataset}: {{{key}, "))
+
+    def own(self, statement):
+        return self.sql(f'SET search_path = "Shop"; {statement}')
+
+    def twin(self, statement):
+        return self.sql(f"SET search_path = twin; {statement}")
+
+    def both(self, statement):
+        self.own(statement)
+        self.twin(statement)
+
+    @contextmanager
+    def uncommitted(self, statement):
+        """Keep a transaction of the application open, and commit it at the end."""
+        with closing(psycopg2.connect(self.setting("hot_pg_url"))) as connection, connection:
+            connection.cursor().execute(f'SET search_path = "Shop"; {statement}')
+            yield connection
+
+    def run(self, dataset, transition="hot-to-warm"):
+        return self.tiering("run", transition, "--dataset", dataset, "--at", NOW)
+
+    def count(self, table):
+        return self.own(f"SELECT count(*) FROM {table}")[0][0]
+
+    def query(self, statement):
+        return [tuple(row) for row in self.ok("query", statement, "--json").json["rows"]]
+
+    def assert_same_answer(self, *datasets):
+        """Compare `tiering query` with the twins, in all of their columns."""
+        for name in datasets:
+            columns = self.twin(
+                f"SELECT attname FROM pg_attribute WHERE attrelid = '{name}'::regclass AND attnum > 0 AND atttypid > 0"
+            )
+            listed = ", ".join(f'"{column}"::text' for (column,) in columns)
+            select = f"SELECT {listed} FROM {name} t ORDER BY t.id"
+            assert self.query(select) == self.twin(f"SET TimeZone = UTC; {select}"), name
+
+    def assert_all_in_place(self, *tables):
+        for name in tables:
+            assert self.own(f"TABLE {name} ORDER BY id") == self.twin(f"TABLE {name} ORDER BY id"), name

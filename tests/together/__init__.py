@@ -1,1 +1,0 @@
-"""Faults where features meet, each reproduced through the `tiering` command and the databases' own drivers."""
