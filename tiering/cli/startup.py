@@ -52,7 +52,7 @@ def _start_compiling(log: Path, report: Report) -> Any:
 @contextmanager
 def _all_or_nothing(directory: Path, report: Report) -> Iterator[Any]:
     """Yield the bringup module. If the body fails or is interrupted, stop the processes that it started."""
-    interrupts = _deployments("interrupts")
+    interrupts = _deployments("runtime.interrupts")
     interrupts.install_handlers()
     bringup = _deployments("bringup")
     try:
@@ -229,7 +229,7 @@ def deploy(
                 server, pool, dry_run=dry_run, take_over=take_over, forward=True, reset=reset or ()
             )
             if not dry_run:
-                _deployments("first_backups").schedule_first_backups(server, done.changes)
+                _deployments("runtime.first_backups").schedule_first_backups(server, done.changes)
         pools = [one.name for one in done.changes if one.kind == "work pool"]
         remarks = [*check_version(version), *check_setup(server), *check_workers(server, pools)]
     notes = [*done.notes, *(f"Note: {one.text}. {one.remedy}" for one in remarks if one.remedy)]
@@ -297,7 +297,7 @@ def change_secrets(
         raise errors.BadArgument("change", lacking[0], "the stack has no such server", "`tiering secrets` lists them.")
     chosen = [name for name in chosen if name not in unused]
     with show_progress() as report:
-        _deployments("rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), report)
+        _deployments("runtime.rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), report)
     if "backup" in chosen:
         output.note("TIERING_BACKUP_KEY in .env now starts with a new key. Update your off-site copy of that line.")
     output.emit({"changed": chosen}, as_json)
