@@ -1,6 +1,6 @@
-"""Runs the flows on Prefect: the policy file, the deployments, and the processes of `tiering up`.
+"""Deploys the flows to Prefect: the policy file, schemas and suites, and the deployments that follow from them.
 
-Read `bringup` first. `apply` deploys to a Prefect server: `changes` plans that, and `ownership` says what is ours
-there. `engine` is the work pool's command; it passes each flow run to the fork server (`resident`, `forks`), which
-also runs the background `services`. `runtime` has the supervisor and the repairs after a crash.
+Read `apply` first. It deploys to a Prefect server: `changes` plans that, and `ownership` says what is ours there.
+`runtime` has the processes that run the flows. `bringup`, `engine`, `resident` and `worker` are only its `python -m`
+entry points. Manifests and work pools contain these names, and processes are recognised by them.
 """

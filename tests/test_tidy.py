@@ -37,7 +37,9 @@ MAY_IMPORT = {
     "tiering/cli/schedules.py": (*LIBRARY, "deployments"),
     "tasks": (*LIBRARY[:-1], "tasks"),
     "flows": ("tiering.model", "tasks", "flows"),
-    "deployments": PRODUCT,
+    "deployments": (*LIBRARY[:-1], "tasks", "flows", "deployments"),
+    "deployments/bringup.py": LIBRARY,  # a released alias of three commands
+    "deployments/runtime/engine.py": ("tiering.launch", "deployments.runtime.lateness"),  # starts for every run
     **dict.fromkeys(TEST_CODE, TOP_LEVEL),
 }
 DRIVERS = (
@@ -131,14 +133,14 @@ EXCEPTIONS = {
     ("environment", "tiering/embedded/processes.py", "inherited_environment"): "what a started server inherits",
     ("environment", "tiering/cli/main.py", "main"): "sets a variable that NumPy reads on import",
     ("environment", "tiering/stores/objects/connection.py", "load_models"): "botocore's own variable",
-    ("environment", "deployments/engine.py", "main"): "standard library only, for speed: where the socket is",
-    ("environment", "deployments/engine.py", "has_fork_server"): "standard library only, for speed",
-    ("environment", "deployments/resident.py", "_serve_with_services"): "all of it goes to the services",
-    ("environment", "deployments/engine.py", "submit"): "all of it goes to the run",
-    ("environment", "deployments/worker.py", "spawn"): "all of it goes to the worker",
+    ("environment", "deployments/runtime/engine.py", "main"): "standard library only, for speed: where the socket is",
+    ("environment", "deployments/runtime/engine.py", "has_fork_server"): "standard library only, for speed",
+    ("environment", "deployments/runtime/resident.py", "_serve_with_services"): "all of it goes to the services",
+    ("environment", "deployments/runtime/engine.py", "submit"): "all of it goes to the run",
+    ("environment", "deployments/runtime/worker.py", "spawn"): "all of it goes to the worker",
     (
         "environment",
-        "deployments/worker.py",
+        "deployments/runtime/worker.py",
         "start_fork_server",
     ): "standard library only, as engine.py: where the socket is",
     ("environment", "deployments/runtime/forks.py", "_run"): "becomes what the worker gave the run",
@@ -425,6 +427,7 @@ PLANTED = [
     (imports, "tiering/backup/a.py", "from . import work"),
     (imports, "tiering/cli/lifecycle/moves.py", "from prefect import flow"),
     (imports, "flows/a.py", "from tiering import lifecycle"),
+    (imports, "deployments/runtime/a.py", "from tiering.cli.main import main"),
     (imports, "flows/a.py", "import tiering.embedded"),
     (imports, "tasks/a.py", "from prefect.artifacts import create_markdown_artifact"),
     (pure, "tiering/backup/plan/a.py", "from datetime import datetime\nx = datetime.now()"),

@@ -13,7 +13,7 @@ from statistics import median
 from typing import TYPE_CHECKING
 
 from benchmarks.rows import Row, at_most
-from deployments import bringup
+from deployments.runtime import bringup
 from tests.support.wait import wait_until
 from tiering.embedded.processes import find_descendants, stop
 from tiering.embedded.progress import measure_work

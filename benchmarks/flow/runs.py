@@ -19,8 +19,8 @@ from benchmarks.ground import OLD, Ground, fill, lay_out
 from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, at_most
 from benchmarks.world import DATASET, DAY, NOW, opened
-from deployments import bringup
 from deployments.demo import data as demo_data
+from deployments.runtime import bringup
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.progress import measure_work

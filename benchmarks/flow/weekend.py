@@ -17,7 +17,7 @@ from typing import Any
 from benchmarks.flow.runs import Api, install_history
 from benchmarks.ground import Ground
 from benchmarks.rows import Group, Row, at_most
-from deployments import bringup
+from deployments.runtime import bringup
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.policy.parser import parse_policies

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from deployments import bringup
 from deployments.demo import data, terminal
 from deployments.demo.report import Broken
+from deployments.runtime import bringup
 from tiering.context import load_policies
 from tiering.embedded import Stack
 from tiering.embedded.errors import read_log_tail

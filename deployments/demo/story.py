@@ -13,11 +13,10 @@ from pathlib import Path
 
 import yaml
 
-from deployments import bringup
 from deployments.demo.report import Broken
 from deployments.demo.terminal import out, progress, say, step
 from deployments.external import find_external
-from deployments.runtime import interrupts
+from deployments.runtime import bringup, interrupts
 from deployments.runtime.summary import activate_command
 from tiering.embedded import Stack, find_given_services
 from tiering.embedded.processes import is_running, stop

@@ -28,7 +28,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from deployments.engine import ACCEPTED, SOCKET, run_flow
+from deployments.runtime.engine import ACCEPTED, SOCKET, run_flow
 from deployments.runtime.memory import release_memory, release_memory_periodically
 from tiering.launch import PLACES, PROJECT
 

@@ -18,8 +18,8 @@ from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
-from deployments import bringup
 from deployments.external import WorkerTarget
+from deployments.runtime import bringup
 from deployments.runtime.pause import paused
 from tiering.embedded import SERVICES, Stack, find_given_services
 from tiering.embedded.errors import StackError, read_log_tail

@@ -8,8 +8,8 @@ import shutil
 import sys
 from pathlib import Path
 
-from deployments.bringup import monitor_url, ui_url
 from deployments.external import WorkerTarget
+from deployments.runtime.bringup import monitor_url, ui_url
 from deployments.runtime.first_commands import first_commands
 
 

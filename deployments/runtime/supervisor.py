@@ -14,7 +14,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from deployments import bringup
+from deployments.runtime import bringup
 from deployments.runtime.interrupts import SIGNALS
 from deployments.runtime.restart import keep_running, log_to_stderr
 from tiering.embedded import Stack

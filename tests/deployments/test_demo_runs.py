@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from deployments import bringup
 from deployments.demo import bars
 from deployments.demo.report import Broken
+from deployments.runtime import bringup
 from tests.embedded.test_interrupts import left_in
 from tests.support.wait import wait_until
 

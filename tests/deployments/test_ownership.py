@@ -10,9 +10,9 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from deployments import bringup
 from deployments.external import find_external, remove_ours
 from deployments.ownership import InstallationIdentity, choose_pool, is_unmarked_ours
+from deployments.runtime import bringup
 from tiering import errors
 from tiering.embedded import Stack, find_given_services
 from tiering.embedded.ports import choose_port

@@ -10,8 +10,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from deployments import bringup
 from deployments.runs import reconcile
+from deployments.runtime import bringup
 from deployments.runtime.lost_runs import SILENCE_MAX, LostRuns
 from tests.faults.power_cuts import TO_COLD, TO_WARM, installed
 from tests.support.servers.shared_prefect import add_run

@@ -18,8 +18,9 @@ from prefect.server.events.schemas.automations import Automation
 from prefect.server.events.schemas.events import ReceivedEvent
 from prefect.workers.process import ProcessWorker
 
-from deployments import apply, bringup
+from deployments import apply
 from deployments.runs import reconcile
+from deployments.runtime import bringup
 from tests.deployments.projects import PROTECTED, SETTINGS
 from tests.support.servers.prefect_server import serve
 from tests.support.servers.shared_prefect import LOGIN, Shared, add_deployment, add_other_project, add_run, add_secret

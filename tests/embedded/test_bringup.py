@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from benchmarks.flow.runs import Api
-from deployments import bringup
+from deployments.runtime import bringup
 from tests.embedded.canary import cores, leaks, secrets_of
 from tests.embedded.programs import running_programs
 from tests.embedded.stranger import as_stranger, open_files, open_ports, ports_of

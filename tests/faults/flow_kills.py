@@ -25,9 +25,9 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.flow.runs import Api, install_history
-from deployments import bringup
 from deployments.demo import data as history
 from deployments.runs import reconcile
+from deployments.runtime import bringup
 from tests.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
 from tests.support.wait import wait_until

@@ -23,8 +23,8 @@ from subprocess import CompletedProcess
 
 import pymongo
 
-from deployments import bringup
 from deployments.runs import find_leaked_slots, read_runs
+from deployments.runtime import bringup
 from tests.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
 from tests.support.setups.installation import Installation
@@ -101,7 +101,7 @@ class CrashSite(Installation):
         return done
 
     def wait_until(self, test: Callable[[], object], what: str) -> None:
-        """Like `tests.support.wait.wait_until`, but count the work of the stack's processes, which are not our descendants."""
+        """Like `wait.wait_until`, but count the work of the stack's processes, which are not our descendants."""
 
         def pids() -> list[int]:
             processes = [*self.stack.state.processes().values(), self.stack.state.supervisor()]

@@ -23,8 +23,8 @@ from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.objects import StateType
 from prefect.states import Cancelling, Crashed
 
-from deployments.bringup import PRELOAD_VARIABLES
-from deployments.engine import SLOW_START, SOCKET, connect, has_fork_server
+from deployments.runtime.bringup import PRELOAD_VARIABLES
+from deployments.runtime.engine import SLOW_START, SOCKET, connect, has_fork_server
 from deployments.runtime.forks import listen
 from deployments.runtime.lateness import skip_if_superseded
 from tests.flows.test_worker import applied, client, resting, state_type

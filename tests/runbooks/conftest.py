@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from deployments import bringup
+from deployments.runtime import bringup
 from tests.runbooks.pages import Shell
 from tests.support.setups.installation import Installation
 from tiering.embedded import Stack

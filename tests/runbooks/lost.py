@@ -11,7 +11,7 @@ from pathlib import Path
 
 from dotenv import dotenv_values
 
-from deployments import bringup
+from deployments.runtime import bringup
 from tests.runbooks.conftest import write_unscheduled_deployments
 from tests.runbooks.pages import Shell
 from tests.support.setups.installation import Installation

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from deployments import bringup
+from deployments.runtime import bringup
 from tests.recovery.test_lost_key import set_key
 from tests.runbooks.conftest import write_unscheduled_deployments
 from tests.runbooks.pages import Shell, follows

@@ -1,7 +1,7 @@
 """Run the groups of `make bench` or the campaigns of `make faults` one after the other, each in its own process.
 
 A group that fails, crashes or hangs is recorded, and the next one starts. Results are saved after each group, so an
-interrupted run resumes. The caller runs under `tests.support.interrupts.run_interruptible`, which makes it the parent of
+interrupted run resumes. The caller runs under `interrupts.run_interruptible`, which makes it the parent of
 every server that a group leaves behind, and must have no other child processes.
 """
 

@@ -31,7 +31,7 @@ EXCUSED = {
             "tiering/kernels.py": ("",),
             "tiering/stores/postgres/restore_settings.py": ("configure_recovery",),
             "deployments/apply.py": ("main", "deploy_with_prefect"),
-            "deployments/engine.py": ("warn_once",),
+            "deployments/runtime/engine.py": ("warn_once",),
             "deployments/pool.py": ("",),
             "deployments/runtime/restart.py": ("log_to_stderr",),
             "tasks/backup.py": ("check_monitor_liveness",),

@@ -54,7 +54,7 @@ def _all_or_nothing(directory: Path, report: Report) -> Iterator[Any]:
     """Yield the bringup module. If the body fails or is interrupted, stop the processes that it started."""
     interrupts = _deployments("runtime.interrupts")
     interrupts.install_handlers()
-    bringup = _deployments("bringup")
+    bringup = _deployments("runtime.bringup")
     try:
         yield bringup
     except BaseException as exc:
@@ -109,7 +109,7 @@ def up(
         _deployments("runtime.supervisor").claim(directory)
     with show_progress() as report:
         timings = start_platform(directory, report)
-    bringup = _deployments("bringup")
+    bringup = _deployments("runtime.bringup")
     stop = "make down" if Path.cwd() == Path(PROJECT).resolve() else "tiering down"
     output.note(_deployments("runtime.summary").next_steps(directory, stop))
     warn_about_location(Path(".env"), directory)
@@ -154,7 +154,7 @@ def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> Non
         tiering down
     """
     with show_progress() as report:
-        _deployments("bringup").down(directory, report)
+        _deployments("runtime.bringup").down(directory, report)
     output.emit({"stopped": directory.resolve()}, as_json)
 
 
@@ -254,7 +254,7 @@ def list_secrets(context: typer.Context, directory: Directory = DEFAULT_DIRECTOR
         tiering secrets
     """
     if context.invoked_subcommand is None:
-        bringup, state = _deployments("bringup"), _running_state(directory)
+        bringup, state = _deployments("runtime.bringup"), _running_state(directory)
         rows = [
             {"name": name, "variables": variables, "owner": "you" if _is_external(name, directory) else "the stack"}
             | {"changed_at": state.changed_at(name), "is_unfinished": state.former_secret(name) is not None}
@@ -282,7 +282,7 @@ def change_secrets(
         tiering secrets change --all
         tiering secrets change postgres redis
     """
-    bringup = _deployments("bringup")
+    bringup = _deployments("runtime.bringup")
     if bool(names) == every:
         raise errors.BadArgument("change", "secrets", "give either names or --all", "`tiering secrets` lists them.")
     chosen = names or [name for name in bringup.SECRETS if not _is_external(name, directory)]

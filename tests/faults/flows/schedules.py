@@ -38,8 +38,8 @@ from redis import RedisCluster
 from redis.exceptions import RedisError
 
 from benchmarks.flow.runs import Api, install_history
-from deployments import bringup
 from deployments.demo import data as history
+from deployments.runtime import bringup
 from tests.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
 from tests.support.wait import wait_until

@@ -1,0 +1,438 @@
+"""`tiering up` and `tiering down`: the stack, the Prefect server, the deployments, the fork server and the worker."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import time
+import urllib.request
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from deployments.external import (
+    BACKUP_WORKER,
+    UI_PATH,
+    UI_URL,
+    WorkerTarget,
+    apply_options,
+    find_external,
+    remove_ours,
+    without_ours,
+    worker_name,
+)
+from deployments.external import SERVER as SERVER
+from deployments.external import WORKER as WORKER
+from deployments.ownership import DEFAULT_POOL, choose_pool, is_our_pool
+from deployments.runtime import backup_queue
+from deployments.runtime.pause import resume
+from deployments.runtime.prefect_settings import CLIENT_TUNING, QUIET, SERVER_TUNING, minimal_ca_bundle
+from tiering import launch
+from tiering.backup.migration import back_up_migrated
+from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
+from tiering.embedded.ports import keep_port
+from tiering.embedded.processes import (
+    ServerCommand,
+    find_descendants,
+    inherited_environment,
+    is_listening,
+    is_running,
+    run_tool,
+    spawn,
+    stop,
+    wait_ready,
+)
+from tiering.embedded.restored import require_restored
+from tiering.embedded.scratch.directories import configured_parent, remove_abandoned
+from tiering.embedded.stack import Report, ignore_report
+from tiering.errors import PolicyError
+from tiering.policy.backups import parse_strategy
+from tiering.prefect_api import URL, PrefectServer, ui_address
+from tiering.settings import configured_policies, load_prefect_server, read_policies, read_variables
+
+PROJECT = Path(launch.PROJECT)
+"""The directory of the shipped prefect.yaml, policies and automations."""
+FORK_SERVER, MONITOR = "resident", "monitor"
+# Flow runs get these from prefect.yaml, but modules read them once, when the fork server imports them.
+PRELOAD_VARIABLES = {"PREFECT_LOGGING_EXTRA_LOGGERS": "tiering", "ARROW_DEFAULT_MEMORY_POOL": "system"}
+# The background services and the servers that each uses. If one of those is external, the user runs the service:
+# it would hold a replication slot there, write tables, or store backups of our empty servers beside the user's.
+BACKGROUND_SERVICES = {
+    "postgresql-log": {"postgres", "s3"},
+    "mongodb-log": {"mongo", "s3"},
+    "heartbeat": set(SERVICES),
+    "log-gaps": set(),
+    "monitor": set(),
+    "mirror": set(),  # idle until the policy file defines regions
+    "gateway": set(),
+    "housekeeping": set(),
+}
+MANUAL_COMMANDS = {"postgresql-log": "stream postgresql", "mongodb-log": "stream mongodb", "heartbeat": "heartbeat"}
+SECRETS = {
+    "postgres": ("TIERING_HOT_PG_URL", "TIERING_WARM_PG_URL"),
+    "redis": ("TIERING_REDIS_URL",),
+    "mongo": ("TIERING_HOT_MONGO_URL", "TIERING_WARM_MONGO_URL"),
+    "s3": ("TIERING_S3_SECRET_KEY",),
+    "backup": ("TIERING_BACKUP_KEY",),
+    "prefect": ("PREFECT_API_AUTH_STRING",),
+}
+"""The secrets that can be rotated, and the variables that contain them."""
+
+SERVER_SECRETS = ("prefect", "postgres.prefect")
+"""The Prefect server's login and database password, which it reads at startup."""
+
+WORKERS = (WORKER, BACKUP_WORKER)
+PLATFORM_LOCK = "platform.lock"
+
+# In the first release, each background service had its own process.
+STOP_ORDER = (*WORKERS, FORK_SERVER, *BACKGROUND_SERVICES, SERVER)
+UI_PORT, MONITOR_PORT = 4200, 9464
+HOST = "127.0.0.1"
+STOP_SECONDS_MAX = 15.0
+
+
+@dataclass(frozen=True)
+class StartupTimings:
+    """The duration of each phase of `up`, in seconds."""
+
+    stack_s: float
+    server_s: float
+    deploy_s: float
+    worker_s: float
+
+
+def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarded: bool = True) -> StartupTimings:
+    """Start whatever is not running, apply the deployments, and write `.env` in the project.
+
+    Flows run in `project`, the directory with prefect.yaml. With `guarded`, the background services start too. If
+    PREFECT_API_URL names the user's own server, that one is used, and a worker starts only in a pool that is ours.
+
+    Raises:
+        StackError: a process did not start; the message includes the end of its log.
+    """
+    require_restored(stack_dir)
+    with Stack(stack_dir).state.locked(PLATFORM_LOCK):  # two at once would each start a worker
+        return _up(stack_dir, project, report, guarded)
+
+
+def _up(stack_dir: Path, project: Path, report: Report, guarded: bool) -> StartupTimings:
+    marks = [time.monotonic()]
+    unused = find_unused_services(stack_dir, project)
+    given = find_given_services(stack_dir, project / ".env") - unused
+    if external := find_external(stack_dir, project / ".env"):
+        external.check()
+    stack = Stack(stack_dir, own_services(given, has_prefect=external is None), report, unused=unused)
+    if stack.changed_programs():  # their clients may be from the previous release too
+        _stop(stack, STOP_ORDER, report)
+    _clear_after_crash(stack, project, report)
+    if stack.regions():
+        from tiering.regions.embedded import require_primary
+
+        require_primary(stack, project / ".env", report)
+    stack.up(partial(stack.write_env, project / ".env", given=given))
+    marks.append(time.monotonic())
+    target = _choose_target(stack, project, external, report)
+    if external is None:
+        _start_server(stack, report)
+    more = _adopt_server(stack, project, external, report) if external else client_environment(stack)
+    stack.write_env(project / ".env", more=more, given=given)
+    back_up_migrated(stack, project / ".env", report)
+    marks.append(time.monotonic())
+    services = [name for name, servers in BACKGROUND_SERVICES.items() if guarded and not servers & given]
+    services = [name for name in services if _has_work(stack, name)]
+    if not any(found.get("TIERING_GATEWAY_LISTEN") for found in read_variables(project / ".env")):
+        services = [name for name in services if name != "gateway"]
+    _start_fork_server(stack, project, services, report)  # it preloads while the deployments are applied
+    if MONITOR in services:
+        _write_address(stack, project / ".env", given, "TIERING_MONITOR_EXTERNAL_URL", monitor_url(stack.directory))
+    if external is None:
+        _write_address(stack, project / ".env", given, UI_URL, ui_url(stack.directory) + UI_PATH)
+    pool = external.find("/work_pools", target.pool) if external else None
+    has_worker = pool is None or is_our_pool(pool)  # in another project's pool, a worker would take its runs too
+    _apply(stack, project, report, apply_options(stack.state, target, external, has_worker=has_worker))
+    marks.append(time.monotonic())
+    workers = _choose_workers(project, guarded) if has_worker else ()
+    for name in workers:
+        _start_worker(stack, project, report, has_monitor=MONITOR in services, name=name)
+    if not has_worker:
+        report(WORKER, f"not started, because the work pool {target.pool} is yours: its own workers run the flows")
+    if external:
+        external.close()
+    else:
+        resume(client_environment(stack), target.pool)
+    servers = set(own_services(given, has_prefect=external is None)) - unused
+    stack.state.record_expected([*servers, *([] if external else [SERVER]), FORK_SERVER, *workers])
+    marks.append(time.monotonic())
+    return StartupTimings(*(round(end - begin, 1) for begin, end in zip(marks, marks[1:], strict=False)))
+
+
+def down(stack_dir: Path, report: Report = ignore_report) -> None:
+    """Stop the supervisor, the workers and their runs, the fork server, Prefect and the databases. Data is kept."""
+    stack = Stack(stack_dir, report=report)
+    stack.stop_supervisor()
+    with stack.state.locked(PLATFORM_LOCK):
+        _stop(stack, STOP_ORDER, report)
+        stack.down()
+    remove_abandoned(configured_parent())
+
+
+def undo(stack_dir: Path, report: Report) -> None:
+    """Like `down`, but stop only what this process has started."""
+    stack = Stack(stack_dir, report=report)
+    _stop(stack, [name for name in STOP_ORDER if name in stack.started_here()], report)
+    stack.undo()
+
+
+def own_services(given: Collection[str], *, has_prefect: bool = True) -> list[str]:
+    """Return the services that the stack runs. An embedded Prefect server always needs PostgreSQL."""
+    return [name for name in SERVICES if (name == "postgres" and has_prefect) or name not in given]
+
+
+def _clear_after_crash(stack: Stack, project: Path, report: Report) -> None:
+    """If one worker has died, stop the other, so that all unfinished runs are dead. Remove what they have left."""
+    if any(process and not is_running(process) for process in map(stack.state.process, WORKERS)):
+        _stop(stack, WORKERS, report)
+    for directory in remove_abandoned(configured_parent(project / ".env")):
+        report("scratch", f"removed {directory}, which a killed process left")
+
+
+def _choose_workers(project: Path, guarded: bool) -> tuple[str, ...]:
+    """Return the workers to run: the one for backups only if the policy has any."""
+    file = configured_policies(project / ".env", project)
+    with contextlib.suppress(PolicyError):
+        if guarded and parse_strategy(read_policies(file), str(file)).stores:
+            return WORKERS
+    return (WORKER,)
+
+
+def _has_work(stack: Stack, background_service: str) -> bool:
+    return not (background_service == "mongodb-log" and "mongo" in stack.unused)
+
+
+def _is_asked_for(project: Path, background_service: str) -> bool:
+    """Return False for the archiver of a store that has no `log: continuous`."""
+    if not background_service.endswith("-log"):
+        return True
+    file = configured_policies(project / ".env", project)
+    with contextlib.suppress(PolicyError):
+        return background_service.removesuffix("-log") in parse_strategy(read_policies(file), str(file)).archived
+    return True
+
+
+def has_old_login(stack: Stack) -> bool:
+    """Return whether the Prefect server's login or database password has been rotated since it started."""
+    return any(stack.state.former_secret(name) is not None for name in SERVER_SECRETS)
+
+
+def client_environment(stack: Stack) -> dict[str, str]:
+    """Build the variables that a Prefect client of this stack needs, including the login."""
+    return {
+        "PREFECT_API_URL": f"http://{HOST}:{_server_port(stack)}/api",
+        "PREFECT_API_AUTH_STRING": _login(stack),
+        "PREFECT_HOME": str(stack.directory / "prefect"),
+        **QUIET,
+        **CLIENT_TUNING,
+        **minimal_ca_bundle(stack.directory / "prefect"),
+    }
+
+
+def _login(stack: Stack) -> str:
+    """Return the login of Prefect's API and UI. Anyone who has it can run commands as this user."""
+    return f"prefect:{stack.state.secret('prefect')}"
+
+
+def _choose_target(stack: Stack, project: Path, external: PrefectServer | None, report: Report) -> WorkerTarget:
+    """Choose the server and pool, and stop the processes that an earlier `up` started for others."""
+    lines, exported = read_variables(project / ".env")
+    pool = (lines | exported).get("TIERING_PREFECT_POOL")
+    if external:
+        target = WorkerTarget(
+            external.address, pool or choose_pool(external.read_all("work_pools"), external.read_ours())
+        )
+    else:
+        target = WorkerTarget("", pool or DEFAULT_POOL)
+        if URL not in lines | exported and (other := load_prefect_server(project / ".env")):
+            report(SERVER, f"not using {other.address} of Prefect's profile: to do so, set {URL} to it")
+    if target != WorkerTarget.read(stack.directory):
+        _stop(stack, (*WORKERS, FORK_SERVER, *([SERVER] if external else [])), report)
+        target.write(stack.directory)
+    return target
+
+
+def _adopt_server(stack: Stack, project: Path, external: PrefectServer, report: Report) -> dict[str, str]:
+    """Remove the embedded server from `.env`; return the lines to add. The user's own lines stay as they are."""
+    remove_ours(project / ".env", stack.directory)
+    report(SERVER, f"not started: using {external.address}")
+    lines, exported = read_variables(project / ".env")
+    # Without the URL, an `up` in another shell would start a second server.
+    more = {} if URL in lines else {URL: external.address}
+    return more | ({} if "TIERING_MONITOR_LOGIN" in lines | exported else {"TIERING_MONITOR_LOGIN": _login(stack)})
+
+
+def _monitor_login(stack: Stack) -> dict[str, str]:
+    """Return the variable that gives the monitor the embedded server's login. Otherwise, `.env` has one."""
+    return {} if WorkerTarget.read(stack.directory).address else {"TIERING_MONITOR_LOGIN": _login(stack)}
+
+
+def _child_environment(stack: Stack, project: Path) -> dict[str, str]:
+    """Build a child's environment: the user's variables, Prefect's settings, and our programs first on PATH."""
+    own = stack.variables()  # exported from `.env`, they would hide that file after a password has been rotated
+    environment = {name: value for name, value in inherited_environment().items() if own.get(name) != value}
+    if external := find_external(stack.directory, project / ".env"):
+        home = stack.directory / "prefect"  # has the fork server's socket
+        tuning = minimal_ca_bundle(home) if external.address.startswith("http://") else {}
+        environment = QUIET | without_ours(environment, stack.directory) | tuning | dict(external.variables)
+        environment |= {"PREFECT_HOME": str(home), "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30"}
+    else:
+        lines, _ = read_variables(project / ".env")  # a forked run does not read Prefect's settings there
+        environment = ({UI_URL: lines[UI_URL]} if UI_URL in lines else {}) | environment | client_environment(stack)
+    programs = [str(Path(sys.executable).parent), environment.get("PATH", os.defpath)]
+    return environment | {"PATH": os.pathsep.join(programs)}
+
+
+def _server_port(stack: Stack) -> int:
+    return stack.state.port(SERVER, preferred=UI_PORT)
+
+
+def _monitor_port(stack: Stack, *, is_new: bool = False) -> int:
+    if is_new and not keep_port(stack.state.port(MONITOR, preferred=MONITOR_PORT)):
+        stack.state.drop_ports(MONITOR)  # another program has taken it
+    return stack.state.port(MONITOR, preferred=MONITOR_PORT)
+
+
+def _write_address(stack: Stack, env_file: Path, given: Collection[str], name: str, url: str) -> None:
+    """Write the address of a web page for links, unless the user has set another host, such as a proxy's."""
+    lines = env_file.read_text(encoding="utf-8").splitlines()
+    if all(f"//{HOST}:" in line for line in lines if f"{name}=" in line and not line.startswith("#")):
+        stack.write_env(env_file, more={name: url}, given=given)
+
+
+def _start_server(stack: Stack, report: Report) -> None:
+    if has_old_login(stack):
+        _stop(stack, (*WORKERS, FORK_SERVER, SERVER), report)
+    was_up = is_running(stack.state.process(SERVER))
+    if not was_up:
+        wanted = stack.state.known_port(SERVER) or UI_PORT
+        if not keep_port(_server_port(stack)):
+            stack.state.drop_ports(SERVER)
+        if (port := _server_port(stack)) != wanted:
+            report(SERVER, f"another program has port {wanted}: using {port}, which `prefect` reads from .env")
+        # A worker that outlived its server would continue runs that are about to be marked as Crashed.
+        _stop(stack, WORKERS, ignore_report)
+        url = stack.postgres.prefect_url().replace("postgresql://", "postgresql+asyncpg://", 1)
+        environment = {
+            "PREFECT_SERVER_DATABASE_CONNECTION_URL": url,
+            # By default the server writes the UI's files into its installation, which may be read-only.
+            "PREFECT_UI_STATIC_DIRECTORY": str(stack.directory / "prefect" / "ui"),
+            "PREFECT_SERVER_API_AUTH_STRING": _login(stack),
+            # Allow only its own UI, under both names of this machine.
+            "PREFECT_SERVER_API_CORS_ALLOWED_ORIGINS": f"http://{HOST}:{port},http://localhost:{port}",
+        }
+        arguments = ["server", "start", "--host", HOST, "--port", str(port)]
+        report(SERVER, "starting")
+        _spawn(stack, SERVER, ["prefect", *arguments], stack.directory, environment | SERVER_TUNING)
+    _wait_healthy(stack)
+    stack.state.forget_former(*SERVER_SECRETS)
+    report(SERVER, f"{'already up' if was_up else 'up'}, UI on http://{HOST}:{_server_port(stack)}")
+
+
+def _apply(stack: Stack, project: Path, report: Report, options: Collection[str] = ()) -> None:
+    """Run `deployments.apply` in a process that has this stack's Prefect settings."""
+    report("deployments", "applying")
+    command = launch.command_of("deployments.apply", str(project), *options)
+    environment = _child_environment(stack, project)
+    output = run_tool(ServerCommand("deployments", command, _log(stack, "deployments"), environment, project))
+    for line in output.strip().splitlines():  # the user's edits, what is not deployed, and the number of changes
+        report("deployments", line)
+
+
+def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: bool, name: str = WORKER) -> None:
+    if is_running(stack.state.process(name)):
+        report(name, "already up")
+        return
+    report(name, "starting")
+    options = ["--pool", WorkerTarget.read(stack.directory).pool, "--name", worker_name(stack.state, name)]
+    variables = {"TIERING_MONITOR_URL": monitor_url(stack.directory), **_monitor_login(stack)} if has_monitor else {}
+    if name == BACKUP_WORKER:
+        options += backup_queue.WORKER_OPTIONS
+        variables |= backup_queue.WORKER_VARIABLES
+    else:
+        options += ["--type", "process", "--limit", str(os.cpu_count() or 1)]
+    _spawn(stack, name, ["deployments.engine", "worker", "start", *options], project, variables)
+    report(name, "up")
+
+
+def _start_fork_server(stack: Stack, project: Path, services: Collection[str], report: Report) -> None:
+    for name, command in MANUAL_COMMANDS.items():
+        if services and name not in services and _has_work(stack, name) and _is_asked_for(project, name):
+            report(name, f"not started, because it would use an external server: run `tiering {command}`")
+    if is_running(stack.state.process(FORK_SERVER)):
+        report(FORK_SERVER, "already up")
+        return
+    home, logs = stack.directory / "prefect", stack.directory / "logs"
+    arguments = ["deployments.resident", *services, "--home", str(home), "--logs", str(logs)]
+    environment = {
+        **PRELOAD_VARIABLES,
+        "MALLOC_ARENA_MAX": "2",  # it has many idle threads, whose own arenas would only retain memory
+        "TIERING_MONITOR_LISTEN": f"{HOST}:{_monitor_port(stack, is_new=True)}",
+        **_monitor_login(stack),
+        "TIERING_MONITOR_FILE": str(stack.directory / "monitor.npz"),
+        "TIERING_STACK_DIR": str(stack.directory),
+    }
+    _spawn(stack, FORK_SERVER, arguments, project, environment)
+    report(FORK_SERVER, f"up, with {', '.join(services) or 'no services'}")
+
+
+def _log(stack: Stack, name: str) -> Path:
+    return stack.directory / "logs" / f"{name}.log"
+
+
+def _spawn(stack: Stack, name: str, module: list[str], directory: Path, environment: dict[str, str]) -> None:
+    # Not through `sh &`: that sets SIGINT to be ignored, and Prefect then ignores SIGTERM too.
+    variables = _child_environment(stack, directory) | environment
+    command = ServerCommand(name, launch.command_of(*module), _log(stack, name), variables, directory)
+    spawn(command, partial(stack.state.record_process, name))
+
+
+def _wait_healthy(stack: Stack) -> None:
+    server, port = stack.state.process(SERVER), _server_port(stack)
+    assert server is not None
+
+    def is_healthy() -> bool:
+        url = f"http://{HOST}:{port}/api/health"
+        with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=10) as response:
+            # Another program may have taken the port since it was chosen, and could respond too.
+            return bool(response.status == 200) and is_listening(server, port)
+        return False
+
+    wait_ready(SERVER, server, _log(stack, SERVER), is_healthy)
+
+
+def _stop(stack: Stack, names: Iterable[str], report: Report) -> None:
+    """Stop the recorded processes of these names, in order, each with its descendants."""
+    for name in names:
+        if (process := stack.state.process(name)) is None:
+            continue
+        if is_running(process):
+            report(name, "stopping")
+            children = find_descendants(process.pid)
+            stop(process, signal.SIGTERM, STOP_SECONDS_MAX)
+            for child in children:
+                stop(child, signal.SIGTERM, 2.0)
+        stack.state.record_process(name, None)
+        report(name, "stopped")
+
+
+def ui_url(stack_dir: Path) -> str:
+    """Return the URL of the Prefect UI."""
+    if address := WorkerTarget.read(stack_dir).address:
+        return ui_address(address)
+    return f"http://{HOST}:{_server_port(Stack(stack_dir))}"
+
+
+def monitor_url(stack_dir: Path) -> str:
+    """Return the URL of the monitor's web page."""
+    return f"http://{HOST}:{_monitor_port(Stack(stack_dir))}"

@@ -1,0 +1,190 @@
+"""The work pool's command, `python -m deployments.engine`: runs one flow run, which dies with its worker.
+
+With arguments, it runs Prefect's CLI instead. The worker is started this way, because it needs the same imports.
+
+A flow run spends three quarters of its CPU time on imports. This launcher therefore sends its environment, directory
+and streams to the fork server (`forks`), forwards signals, and exits as the run does. If the fork server is disabled
+or does not respond, the run executes here, as with `python -m prefect.engine`; in the latter case with one warning.
+
+It starts for every run, so it imports only a little of the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import runpy
+import select
+import signal
+import socket
+import sys
+import time
+from typing import NoReturn
+
+from tiering.launch import command_of
+
+SOCKET = "engine.sock"
+ACCEPTED = b"\x01"
+"""The fork server's reply if it takes the run. After any other reply, or a disconnect, the run executes here."""
+SILENCE_SECONDS_MAX = 60.0
+PARENT_POLL_SECONDS = 0.2
+SLOW_START = (
+    "The fork server is not responding, so each flow run repeats its imports, which takes several CPU seconds. "
+    "`make up` starts the fork server."
+)
+
+
+def main() -> None:
+    """Pass the run to the fork server, or execute it here."""
+    home, arguments = os.environ.get("PREFECT_HOME", ""), sys.argv[1:]
+    if not arguments:  # a worker's own Prefect settings override those of the deployment
+        loggers = os.environ.get("PREFECT_LOGGING_EXTRA_LOGGERS", "")
+        if "tiering" not in loggers:
+            os.environ["PREFECT_LOGGING_EXTRA_LOGGERS"] = f"{loggers},tiering".lstrip(",")
+        os.environ["PREFECT_FLOWS_HEARTBEAT_FREQUENCY"] = "30"  # or automations.yaml would crash a healthy run
+    if has_fork_server():
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
+            if home and connect(connection, home) and submit(connection, arguments):
+                exit_like(wait_for_exit(connection, is_run=not arguments))
+        if home and not arguments:
+            warn_once(home)
+    if arguments:
+        command = command_of("prefect", *arguments)
+        os.execv(command[0], command)
+    watch_parent(os.getppid(), signal.SIGKILL)
+    run_flow(os.environ["PREFECT__FLOW_RUN_ID"])
+
+
+def has_fork_server() -> bool:
+    """Return whether flow runs may be forked: on Linux with pidfds, unless TIERING_FORK_SERVER disables it.
+
+    Raises:
+        SystemExit: TIERING_FORK_SERVER is not a boolean.
+    """
+    wanted = os.environ.get("TIERING_FORK_SERVER") or "true"
+    if wanted.lower() in ("false", "off", "no", "0"):
+        return False
+    if wanted.lower() not in ("true", "on", "yes", "1"):
+        raise SystemExit(f"TIERING_FORK_SERVER={wanted!r} is not a boolean. Set it to true or false.")
+    try:
+        os.close(os.pidfd_open(os.getpid()))
+    except (AttributeError, OSError):  # not Linux, a kernel before 5.3, or a Python or sandbox without the call
+        return False
+    return hasattr(signal, "pidfd_send_signal")
+
+
+def connect(connection: socket.socket, directory: str) -> bool:
+    """Connect to the fork server's socket in a directory; return False if nothing listens there."""
+    try:
+        folder = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+    except OSError:
+        return False
+    try:
+        # A socket address is limited to 107 characters; the path through the descriptor is always short enough.
+        connection.connect(f"/proc/self/fd/{folder}/{SOCKET}")
+    except OSError:
+        return False
+    finally:
+        os.close(folder)
+    return True
+
+
+def submit(connection: socket.socket, arguments: list[str]) -> bool:
+    """Send the request for a run; return whether it was accepted."""
+    message = json.dumps({"environment": dict(os.environ), "directory": os.getcwd(), "arguments": arguments}).encode()
+    try:
+        socket.send_fds(connection, [len(message).to_bytes(4, "little")], [0, 1, 2])
+        connection.sendall(message)
+        return wait_for_reply(connection) and connection.recv(1) == ACCEPTED
+    except OSError:
+        return False
+
+
+def wait_for_reply(connection: socket.socket) -> bool:
+    """Wait for as long as the fork server uses CPU, since it may still be importing; return False if it hangs."""
+    peer = int.from_bytes(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), "little")
+    worked = -1
+    while not select.select([connection], [], [], SILENCE_SECONDS_MAX)[0]:
+        if (now := cpu_ticks(peer)) == worked:
+            return False
+        worked = now
+    return True
+
+
+def cpu_ticks(pid: int) -> int:
+    """Return the CPU time of a process in clock ticks, or -1 if it has exited."""
+    try:
+        with open(f"/proc/{pid}/stat") as file:
+            fields = file.read().rpartition(")")[2].split()
+    except OSError:
+        return -1
+    return int(fields[11]) + int(fields[12])
+
+
+def wait_for_exit(connection: socket.socket, is_run: bool) -> int:
+    """Forward signals until the run exits; return its exit code, negative for a signal.
+
+    If the worker dies, the launcher of a run exits at once, and the keeper then kills the run, because Prefect
+    reschedules a dead worker's runs elsewhere. The launcher of the worker itself outlives its parent.
+    """
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda got, _: connection.send(bytes([got])))
+    ready = select.poll()
+    ready.register(connection, select.POLLIN)
+    worker = os.pidfd_open(os.getppid()) if is_run else -1
+    if is_run:
+        ready.register(worker, select.POLLIN)
+        # The worker reads our stdout: a broken pipe reveals its death even if that happened before pidfd_open.
+        ready.register(1, 0)
+    while True:
+        for source, event in ready.poll():
+            if source == connection.fileno():
+                reply = connection.recv(4)
+                return int.from_bytes(reply, "little", signed=True) if len(reply) == 4 else 1
+            if source == worker or event & select.POLLERR:
+                os._exit(1)
+            ready.unregister(source)  # stdout was closed on purpose, or is not a pipe
+
+
+def exit_like(code: int) -> NoReturn:
+    """Exit with a child's exit code, or die by the same signal, so that Prefect reports the right cause."""
+    if code < 0:
+        signal.signal(-code, signal.SIG_DFL) if -code not in (signal.SIGKILL, signal.SIGSTOP) else None
+        os.kill(os.getpid(), -code)
+    os._exit(code if code >= 0 else 128 - code)
+
+
+def warn_once(home: str) -> None:
+    """Warn, once for each worker, that runs start slowly."""
+    worker = str(os.getppid())
+    with contextlib.suppress(OSError), open(os.path.join(home, "slow-start"), "a+") as mark:
+        mark.seek(0)
+        if mark.read() != worker:
+            mark.truncate(0)
+            mark.write(worker)
+            print(SLOW_START, file=sys.stderr, flush=True)
+
+
+def watch_parent(parent: int, how: signal.Signals) -> None:
+    """Send this process a signal when its parent exits. A thread polls for that, which works on every system."""
+    import threading
+
+    def poll() -> None:
+        while os.getppid() == parent:
+            time.sleep(PARENT_POLL_SECONDS)
+        os.kill(os.getpid(), how)
+
+    threading.Thread(target=poll, name="watch parent", daemon=True).start()
+
+
+def run_flow(run: str) -> None:
+    """Run Prefect's engine in this process, unless a later run of the same schedule is due as well."""
+    from uuid import UUID
+
+    from deployments.runtime.lateness import skip_if_superseded
+
+    if not skip_if_superseded(UUID(run)):
+        sys.argv = ["prefect.engine"]
+        sys.modules.pop("prefect.engine", None)
+        runpy.run_module("prefect.engine", run_name="__main__", alter_sys=True)

@@ -1,0 +1,118 @@
+"""A container's entry point: `python -m deployments.worker OPTION …` runs a Prefect worker and its fork server.
+
+It takes the options of `prefect worker start`, and exits with the worker's exit code. Without `--pool`, it waits for
+the pool of our deployments. If the fork server exits, it is restarted; until then, flow runs start as plain processes.
+If the fork server is disabled, only the worker runs.
+
+With `--limit`, and unless `--work-queue` chooses the queues, a second worker keeps a place for backups.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+from deployments.runtime import backup_queue
+from deployments.runtime.engine import SOCKET, exit_like, has_fork_server
+from deployments.runtime.restart import DELAY_SECONDS, keep_running, log_to_stderr
+from tiering.launch import command_of
+
+HANDLED = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD}
+FORK_SERVER, WORKER, BACKUP_WORKER = "fork server", "worker", "worker for backups"
+START = ("deployments.engine", "worker", "start")
+SOCKET_SECONDS_MAX, STOP_SECONDS_MAX = 120.0, 20.0
+RESTART_DELAYS = (DELAY_SECONDS, 10.0)
+"""Signals wait during the delay, and a container has 30 s to stop."""
+
+
+def spawn(*module: str, variables: Mapping[str, str] | None = None) -> int:
+    """Start one of our modules with no signals blocked; return its pid."""
+    command = command_of(*module)
+    return os.posix_spawn(command[0], command, {**os.environ, **(variables or {})}, setsigmask=())
+
+
+def start_fork_server() -> int:
+    """Start the fork server and wait for its socket; a worker that started earlier would import everything itself."""
+    home = Path(os.environ["PREFECT_HOME"])
+    (home / SOCKET).unlink(missing_ok=True)
+    pid, deadline = spawn("deployments.resident", "--home", str(home)), time.monotonic() + SOCKET_SECONDS_MAX
+    while not (home / SOCKET).exists() and not os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+        if time.monotonic() > deadline:
+            log_to_stderr(f"the fork server has no socket after {SOCKET_SECONDS_MAX:.0f} s: continuing without it")
+            break
+        time.sleep(0.02)
+    return pid
+
+
+def read_option(*names: str) -> str | None:
+    """Return the value of an option on our command line; None if it is absent."""
+    for word, following in itertools.zip_longest(sys.argv[1:], sys.argv[2:], fillvalue=""):
+        name, has_value, value = word.partition("=")
+        if name in names:
+            return value if has_value else following
+    return None
+
+
+def start_missing(pids: dict[str, int]) -> None:
+    """Start the processes that are not in `pids`, and add them."""
+    if FORK_SERVER not in pids and has_fork_server():
+        pids[FORK_SERVER] = start_fork_server()
+    if WORKER not in pids:
+        pids[WORKER] = spawn(*START, "--type", "process", *sys.argv[1:])
+    if BACKUP_WORKER not in pids and read_option("--limit", "-l") and not read_option("--work-queue", "-q"):
+        options = ("--pool", read_option("--pool", "-p") or "", *backup_queue.WORKER_OPTIONS)
+        pids[BACKUP_WORKER] = spawn(*START, *options, variables=backup_queue.WORKER_VARIABLES)
+
+
+def supervise(pids: dict[str, int]) -> str:
+    """Forward signals to the worker and reap children, orphans included, until one of our processes exits."""
+    start_missing(pids)
+    while True:
+        pid, status = os.waitpid(-1, os.WNOHANG)
+        for name in [name for name in pids if pids[name] == pid]:
+            del pids[name]
+            if name != WORKER:
+                return f"the {name} exited with {os.waitstatus_to_exitcode(status)}"
+            for other in reversed(pids.values()):
+                stop(other)
+            exit_like(os.waitstatus_to_exitcode(status))
+        if not pid and (number := signal.sigwait(HANDLED)) != signal.SIGCHLD:
+            os.kill(pids[WORKER], number)
+
+
+def stop(pid: int) -> None:
+    """Terminate a child, and kill it if it does not exit in time."""
+    os.kill(pid, signal.SIGTERM)
+    deadline = time.monotonic() + STOP_SECONDS_MAX
+    while not os.waitpid(pid, os.WNOHANG)[0]:
+        if time.monotonic() > deadline:
+            log_to_stderr(f"process {pid} has not exited after {STOP_SECONDS_MAX:.0f} s: killing it")
+            os.kill(pid, signal.SIGKILL)
+            return
+        time.sleep(0.02)
+
+
+def find_pool() -> str:
+    """Wait for our pool and return its name. Another process does that, so that this one stays small."""
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: sys.exit(1))
+    done = subprocess.run(command_of("deployments.pool"), stdout=subprocess.PIPE, text=True, check=False)
+    if done.returncode:
+        sys.exit(done.returncode)
+    return done.stdout.strip()
+
+
+def main() -> None:
+    """Run the worker and its fork server until the worker exits."""
+    if read_option("--pool", "-p") is None:
+        sys.argv += ["--pool", find_pool()]
+    # Blocked and then taken with sigwait, because PID 1 of a container ignores signals that have no handler.
+    signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
+    keep_running(functools.partial(supervise, {}), time.sleep, delays=RESTART_DELAYS)
