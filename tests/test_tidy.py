@@ -9,16 +9,12 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from functools import cache, cached_property
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent
-PRODUCT = ("tiering", "tasks", "flows", "deployments")
-TEST_CODE = ("tests", "benchmarks")
-TOP_LEVEL = (*PRODUCT, *TEST_CODE)
+from tests.support.sources import ROOT, TEST_CODE, TOP_LEVEL, Source, docstring_of, sources
+
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
     *("model", "errors", "launch", "manual", "prefect_api", "env_file", "settings", "sql", "service", "policy"),
@@ -163,68 +159,13 @@ EXCEPTIONS = {
 }
 
 
-@dataclass(frozen=True)
-class Source:
-    """One file: its path from the root, its text, its tree."""
-
-    path: str
-    text: str
-
-    @cached_property
-    def nodes(self) -> list[ast.AST]:
-        return list(ast.walk(ast.parse(self.text)))
-
-    @cached_property
-    def functions(self) -> list[ast.FunctionDef | ast.AsyncFunctionDef]:
-        return [node for node in self.nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
-
-    def within(self, *paths: str) -> bool:
-        if "stores" in paths and self.path.startswith("tiering/") and "/stores/" in self.path:
-            return True
-        return any(self.path == p or self.path.startswith((f"{p}/", f"{p}.py")) for p in paths)
-
-    def function_at(self, line: int) -> str:
-        around = [f for f in self.functions if f.lineno <= line <= (f.end_lineno or 0)]
-        return max(around, key=lambda f: f.lineno).name if around else ""
-
-    def attributes(self, *names: str) -> Iterator[ast.Attribute]:
-        yield from (node for node in self.nodes if isinstance(node, ast.Attribute) and node.attr in names)
-
-    def calls(self, name: str) -> Iterator[int]:
-        for node in self.nodes:
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == name:
-                yield node.lineno
-
-    def imports(self) -> Iterator[tuple[int, str]]:
-        for node in self.nodes:
-            if isinstance(node, ast.Import):
-                yield from ((node.lineno, alias.name) for alias in node.names)
-            elif isinstance(node, ast.ImportFrom):
-                yield from ((node.lineno, f"{'.' * node.level}{node.module}.{alias.name}") for alias in node.names)
-
-    def strings(self) -> Iterator[tuple[int, str]]:
-        docstrings = {id(_docstring(n)) for n in self.nodes if isinstance(n, ast.Module | ast.ClassDef)}
-        docstrings |= {id(_docstring(f)) for f in self.functions}
-        for node in self.nodes:
-            if isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in docstrings:
-                yield node.lineno, node.value
-
-
 Finding = tuple[int, str]
 """Line, and what is wrong with its remedy."""
 
 
-def _docstring(node: ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) -> ast.expr | None:
-    first = node.body[0] if node.body else None
-    is_text = (
-        isinstance(first, ast.Expr) and isinstance(first.value, ast.Constant) and isinstance(first.value.value, str)
-    )
-    return first.value if is_text else None  # type: ignore[union-attr]
-
-
 def _length(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     """Count the lines of a body; its docstring is free."""
-    body = function.body[1:] if _docstring(function) else function.body
+    body = function.body[1:] if docstring_of(function) else function.body
     return (body[-1].end_lineno or 0) - body[0].lineno + 1 if body else 0
 
 
@@ -346,10 +287,18 @@ def honest(source: Source) -> Iterator[Finding]:
             yield node.lineno, f"{ast.unparse(node)}: pass the behaviour in as an argument, or break a real server"
 
 
+def independent(source: Source) -> Iterator[Finding]:
+    """Nothing imports a test module or a conftest.py, so that each can be changed or removed alone."""
+    for line, name in source.imports():
+        package, *parts = name.split(".")
+        if package == "tests" and any(part.startswith("test_") or part == "conftest" for part in parts):
+            yield line, f"{name}: move it to a helper module beside the tests, or to tests/support/"
+
+
 def explains(source: Source) -> Iterator[Finding]:
     """Every module, and every public name of the library, has a docstring."""
     module = source.nodes[0]
-    if source.text.strip() and isinstance(module, ast.Module) and not _docstring(module):
+    if source.text.strip() and isinstance(module, ast.Module) and not docstring_of(module):
         yield 1, 'no module docstring: say in a line what it is and what it does not ("""…""")'
     if not source.within("tiering"):
         return
@@ -358,19 +307,13 @@ def explains(source: Source) -> Iterator[Finding]:
     for node in (inner for owner in owners for inner in owner.body):
         is_named = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
         overrides = any(isinstance(by, ast.Name) and by.id == "override" for by in getattr(node, "decorator_list", ()))
-        if is_named and not node.name.startswith("_") and not overrides and not _docstring(node):
+        if is_named and not node.name.startswith("_") and not overrides and not docstring_of(node):
             yield node.lineno, f"{node.name} has no docstring: what it does, in the imperative, and what it raises"
 
 
 RULES: tuple[Callable[[Source], Iterator[Finding]], ...] = (
-    imports, pure, environment, destroys, thin, sizes, swallows, speaks, honest, explains,
+    imports, pure, environment, destroys, thin, sizes, swallows, speaks, honest, independent, explains,
 )  # fmt: skip
-
-
-@cache
-def sources() -> tuple[Source, ...]:
-    files = [file for top in TOP_LEVEL for file in sorted((ROOT / top).rglob("*.py"))]
-    return tuple(Source(file.relative_to(ROOT).as_posix(), file.read_text(encoding="utf-8")) for file in files)
 
 
 def _children(folder: str) -> dict[str, set[str]]:
@@ -450,6 +393,8 @@ PLANTED = [
     (speaks, "tiering/query/a.py", "print(1)"),
     (honest, "tests/a.py", "from unittest import mock"),
     (honest, "tests/a.py", "def test(monkeypatch):\n    monkeypatch.setattr(a, 'b', c)"),
+    (independent, "tests/a.py", "from tests.cli.test_commands import run"),
+    (independent, "benchmarks/a.py", "from tests.cli import test_commands"),
     (explains, "tiering/embedded/a.py", "x = 1"),
     (explains, "tiering/a.py", "'''A.'''\nclass A:\n    '''A.'''\n    def f(self): pass"),
 ]

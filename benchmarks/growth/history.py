@@ -18,7 +18,7 @@ from benchmarks.moves import bars
 from benchmarks.moves.compression import FIRST
 from benchmarks.rows import Group, Row, at_most
 from benchmarks.world import DATASET, DAY, NOW, begin, carry_out, opened
-from tests.backup.plan.test_wal import entry
+from tests.backup.plan.entries import entry
 from tiering.backup.api import gaps_of
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.vault.opening import vault_of

@@ -20,7 +20,7 @@ from benchmarks.moves import bars
 from benchmarks.moves.documents import BARS_FOR_EACH
 from benchmarks.rows import WITH_MONGO, Group, Row, alternate, higher, lower
 from benchmarks.world import PROJECT
-from tests.upgrade.test_state import check_out
+from tests.upgrade.releases import check_out
 
 RELEASE = "647879d"
 DAY, DOCUMENTS, QUERY = "released.day_cpu_s", "released.documents_per_s", "released.small_query_cpu_s"

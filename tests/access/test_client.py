@@ -8,12 +8,11 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
-from typing import Any
 
 import pytest
 from pydantic import SecretStr
 
-from tests.support.setups.access_client import TODAY, bar, client, installed, run, until_values_are_taken
+from tests.support.setups.access_client import TODAY, bar, client, configuration, installed, run, until_values_are_taken
 from tests.support.setups.table_dataset import World, days_ago
 from tiering import errors
 from tiering.access import OHLCV, PREFS, PRICE, QUOTE, SESSION, TicketState
@@ -76,10 +75,6 @@ def test_write_invalidates_cached_values(place: Place) -> None:
             assert row["settings"] == {"a": 2}
 
     run(work())
-
-
-def configuration(user: str, **settings: Any) -> dict[str, Any]:
-    return {"user_id": user, "settings": settings, "updated_at": datetime.now(UTC)}
 
 
 @pytest.mark.slow

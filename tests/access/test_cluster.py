@@ -24,8 +24,8 @@ from redis import Redis
 from redis.exceptions import RedisError
 
 from tests.access.registers import Operation, explain
-from tests.access.test_client import configuration
-from tests.support.setups.access_client import client, installed, run, until_values_are_taken
+from tests.support.servers.redis_nodes import node, password_in
+from tests.support.setups.access_client import client, configuration, installed, run, until_values_are_taken
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import PREFS, SESSION, Access
@@ -107,17 +107,6 @@ def users_of(url: SecretStr, master: ClusterMaster, count: int) -> list[str]:
     names = (f"u-{number}" for number in itertools.count())
     mine = (name for name in names if where[slot_of(tags()[range_of(name)])] == master)
     return list(itertools.islice(mine, count))
-
-
-@contextlib.contextmanager
-def node(url: SecretStr, port: int) -> Iterator[Redis]:
-    with Redis(port=port, password=password_in(url), socket_timeout=5, decode_responses=True) as connection:
-        connection.set_response_callback("CLUSTER NODES", str)
-        yield connection
-
-
-def password_in(url: SecretStr) -> str:
-    return url.get_secret_value().split("@")[0].rpartition(":")[2]
 
 
 @pytest.mark.slow

@@ -18,8 +18,15 @@ import pytest
 from redis import Redis
 
 from tests.access.registers import Operation, explain
-from tests.access.test_client import configuration
-from tests.support.setups.access_client import OneRedis, client, installed, one_redis, run, until_values_are_taken
+from tests.support.setups.access_client import (
+    OneRedis,
+    client,
+    configuration,
+    installed,
+    one_redis,
+    run,
+    until_values_are_taken,
+)
 from tests.support.wait import eventually
 from tiering import errors
 from tiering.access import PREFS, Access

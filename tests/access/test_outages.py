@@ -14,10 +14,19 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
-from tests.access.test_client import configuration
 from tests.faults.access.kills import carry_out
 from tests.faults.access.writer import BEHIND
-from tests.support.setups.access_client import EASY, TODAY, OneRedis, bar, client, installed, one_redis, run
+from tests.support.setups.access_client import (
+    EASY,
+    TODAY,
+    OneRedis,
+    bar,
+    client,
+    configuration,
+    installed,
+    one_redis,
+    run,
+)
 from tests.support.wait import eventually
 from tiering import errors
 from tiering.access import PREFS, QUOTE, SESSION, Access, Budgets, Key

@@ -11,7 +11,7 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis
 
-from tests.cli.test_commands import environment
+from tests.support.commands import environment
 from tests.support.setups.access_client import OneRedis, bar, client, installed, one_redis, run
 from tests.support.setups.table_dataset import POLICIES, World
 from tiering import errors

@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.backup.test_isolation import query
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import DATABASE, SOURCE, PgWorld, open_world
+from tests.support.setups.postgres_backup import DATABASE, SOURCE, PgWorld, open_world, query
 from tiering import errors
 from tiering.backup import api
 from tiering.backup.interface import RestoreRequest, StoreBackups

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -17,7 +17,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import DATABASE, SOURCE, PgWorld, open_world
+from tests.support.setups.postgres_backup import DATABASE, SOURCE, PgWorld, open_world, query
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.interface import RestoreRequest
@@ -50,14 +50,6 @@ def new_directory(path: Path) -> Path:
     path.mkdir(parents=True)
     chown_to_nobody([path])
     return path
-
-
-def query(url: str, statement: str) -> list[tuple[object, ...]]:
-    with closing(psycopg2.connect(url)) as connection:
-        connection.autocommit = True
-        with connection.cursor() as cursor:
-            cursor.execute(statement)
-            return list(cursor.fetchall()) if cursor.description else []
 
 
 @contextmanager

@@ -12,7 +12,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.backup.plan.histories import PG, make_history, restorable
-from tests.backup.plan.test_retention import kept_of, plan_of
+from tests.backup.plan.retention_checks import kept_of, plan_of
 from tests.support.directory_objects import DirectoryObjects
 from tiering import errors
 from tiering.backup.catalogue import Catalogue

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import random
 import tempfile
-from base64 import b64encode
-from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,7 +13,7 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis, RedisCluster
 
-from tests.support.directory_objects import DirectoryObjects
+from tests.support.setups.redis_backup import KEYS, SEED, catalogue, cluster, contents, fill
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
@@ -23,68 +21,16 @@ from tiering.backup.redis import restore as restore_redis
 from tiering.backup.redis import take as backup_redis
 from tiering.backup.redis.backups import RedisBackups
 from tiering.backup.stores.redis.keys import count_keys
-from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.model.backup import Backup, BackupState, StoreName
 from tiering.stores.redis.slots import read_topology
 
-SEED = 20261123
-KEYS = 1000
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Stack]:
-    """A dedicated cluster, because these tests migrate its slots and request snapshots from its masters."""
-    with (
-        tempfile.TemporaryDirectory(prefix="tiering-redis-") as directory,
-        Stack(Path(directory), services={"redis"}) as stack,
-    ):
-        fill(RedisCluster.from_url(stack.redis.url), KEYS)
-        yield stack
-
-
-@pytest.fixture
-def catalogue(tmp_path: Path) -> Catalogue:
-    key = SecretStr(b64encode(b"k" * 32).decode())
-    return Catalogue(Vault(DirectoryObjects(tmp_path / "bucket"), Keyring(key)))
-
-
-def fill(client: Any, count: int) -> None:
-    """Write values of every type, some with a long TTL."""
-    print(f"seed {SEED}")
-    dice = random.Random(SEED)
-    for number in range(count):
-        key = f"price:{number}"
-        kind = number % 5
-        if kind == 0:
-            client.set(key, dice.randbytes(dice.randrange(2000)), ex=dice.choice([None, 86_400]))
-        elif kind == 1:
-            client.rpush(key, *range(dice.randrange(1, 9)))
-        elif kind == 2:
-            client.hset(key, mapping={str(field): dice.random() for field in range(3)})
-        elif kind == 3:
-            client.zadd(key, {"a": dice.random(), "b": float("inf")})
-        else:
-            client.xadd(key, {"n": number})
+__all__ = ["catalogue", "cluster"]
 
 
 def backup_of(catalogue: Catalogue, stack: Stack) -> Backup:
     return backup_redis.backup(catalogue, SecretStr(stack.redis.url), "main", datetime.now(UTC))
-
-
-def contents(client: Any) -> dict[bytes, tuple[object, bool]]:
-    """Read every key's value, and whether it has a TTL."""
-    readers = {
-        b"string": client.get,
-        b"list": lambda key: tuple(client.lrange(key, 0, -1)),
-        b"hash": lambda key: tuple(sorted(client.hgetall(key).items())),
-        b"zset": lambda key: tuple(client.zrange(key, 0, -1, withscores=True)),
-        b"stream": lambda key: str(client.xrange(key)),
-    }
-    return {
-        key: (readers[client.type(key)](key), client.ttl(key) > 0) for key in client.scan_iter("price:*", count=999)
-    }
 
 
 def test_cluster_is_restored_on_other_nodes_and_proven(cluster: Stack, catalogue: Catalogue) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import random
 import threading
-from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,7 +14,7 @@ from pydantic import SecretStr
 from redis import Redis, RedisCluster
 from redis.exceptions import ResponseError
 
-from tests.backup.test_redis import SEED, catalogue, cluster, contents, fill
+from tests.support.setups.redis_backup import SEED, catalogue, cluster, contents, fill, quiet, single
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
@@ -27,27 +26,9 @@ from tiering.embedded.errors import StackError
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.model.backup import BackupKind, BackupState, StoreName
 
-__all__ = ["catalogue", "cluster"]
+__all__ = ["single", "catalogue", "cluster"]
 
-EMPTY = b"REDIS0009\xff" + bytes(8)  # a zero checksum disables the check
 ROUNDS = 5
-
-
-@pytest.fixture
-def single(tmp_path: Path) -> Iterator[SecretStr]:
-    """A standalone server with AOF enabled."""
-    empty = tmp_path / "empty.rdb"
-    empty.write_bytes(EMPTY)
-    with scratch_redis([empty], []) as [url]:
-        client = Redis.from_url(url.get_secret_value())
-        client.config_set("appendonly", "yes")
-        wait_until(lambda: quiet(client), "the first append-only file")
-        yield url
-
-
-def quiet(client: Redis) -> bool:
-    told = client.info("persistence")
-    return not told["aof_rewrite_in_progress"] and told["aof_last_bgrewrite_status"] == "ok"
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from pydantic import SecretStr
 
 import tiering.sql
 from tests.backup.plan.histories import History, make_history
-from tests.backup.plan.test_retention import check_moments
+from tests.backup.plan.retention_checks import check_moments
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.fakes import Tripwire, Wired
 from tiering.backup import retention as sweep_backups

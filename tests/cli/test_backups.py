@@ -13,7 +13,7 @@ import pytest
 from pydantic import SecretStr
 
 import tiering.sql
-from tests.cli.test_commands import environment
+from tests.support.commands import environment
 from tests.support.wait import run_program
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.settings import Settings

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_commands import AT, POLICIES, Run, environment, run  # noqa: F401 - a fixture
+from tests.support.commands import AT, Run, environment, run  # noqa: F401 - a fixture
+from tests.support.setups.table_dataset import POLICIES
 from tests.support.wait import run_program
 from tiering.settings import Settings
 

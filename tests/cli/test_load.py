@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.cli.test_commands import Run, document, run  # noqa: F401 - a fixture
+from tests.support.commands import Run, document, run  # noqa: F401 - a fixture
 from tests.support.difficult import TEXTS, acting, covers, squeezed
 from tiering.model.text import lines
 

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.cli.test_commands import AT, Run, run  # noqa: F401 - a fixture
-from tests.text.test_outputs import terminal
+from tests.support.commands import AT, Run, run  # noqa: F401 - a fixture
+from tests.text.outputs import terminal
 from tiering.cli import output
 from tiering.cli.table import format_value
 from tiering.model.text import format_bytes, significant

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_commands import AT, POLICIES, Run, document, run  # noqa: F401 - a fixture
+from tests.support.commands import AT, Run, document, run  # noqa: F401 - a fixture
+from tests.support.setups.table_dataset import POLICIES
 from tiering.model import Pin, Placement, Term, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings

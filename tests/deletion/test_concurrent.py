@@ -1,6 +1,5 @@
 """A delete that meets writers, open moves and its own death."""
 
-from contextlib import contextmanager
 from itertools import count
 from types import SimpleNamespace
 
@@ -8,31 +7,15 @@ import pytest
 from pymongo import MongoClient
 
 from tests.deletion.notes import COLD, DATASETS, HOT, TABLE, TODAY, WARM
+from tests.deletion.stopped_moves import stop_before_commit, stores_of
 from tests.history.kill import run_killed
-from tiering.context import opened
 from tiering.deletion import api
 from tiering.deletion.condition import DeleteCondition
-from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
 from tiering.stores.ledger.trash import cancel_move
 
 slow = pytest.mark.slow
 both = pytest.mark.parametrize("dataset", DATASETS)
-
-
-@contextmanager
-def stores_of(site, dataset):
-    with site.entered(), opened() as stores:
-        yield stores, stores.policies.dataset(dataset)
-
-
-def stop_before_commit(site, dataset, transition):
-    with stores_of(site, dataset) as (stores, definition):
-        plan = lifecycle.plan_dataset(stores, definition, TODAY, [transition])
-        assert plan.moves
-        steps = [step for step in MoveStep if step is not MoveStep.COMMIT]
-        lifecycle.run_moves(stores, lifecycle.begin_moves(stores, plan), TODAY, "a run that dies", steps)
 
 
 @both

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.deletion.notes import COLD, DOCUMENTS, HOT, TABLE, TODAY, WARM, time_of, unit_of
-from tests.deletion.test_concurrent import stop_before_commit, stores_of
+from tests.deletion.stopped_moves import stop_before_commit, stores_of
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import Transition

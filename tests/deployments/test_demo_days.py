@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from tests.deployments.test_demo import DAYS, FIRST, check_story, instants
+from tests.deployments.demo_simulation import DAYS, FIRST, check_story, instants
 from tests.support.seeds import choose_seed
 
 pytestmark = pytest.mark.slow

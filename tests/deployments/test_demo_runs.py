@@ -19,7 +19,7 @@ import yaml
 from deployments.demo import bars
 from deployments.demo.report import Broken
 from deployments.runtime import bringup
-from tests.embedded.test_interrupts import left_in
+from tests.support.processes import left_in
 from tests.support.wait import wait_until
 
 

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import importlib
 from collections.abc import Iterable
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
 import yaml
-from prefect import Flow
 from prefect.cli.deploy._models import (
     ConcurrencyLimitSpec,
     DeploymentConfig,
@@ -24,6 +21,7 @@ from prefect.events.schemas.automations import AutomationCore
 from prefect.server.schemas.schedules import CronSchedule
 from pydantic import BaseModel
 
+from tests.deployments.shipped import DEPLOYMENTS, DOCUMENT, PROJECT, flow_of
 from tiering.access.plan.calendars import ZONES
 from tiering.access.plan.warming import HOURS, Mode
 from tiering.model import Dataset
@@ -31,9 +29,6 @@ from tiering.model.backup import BackupSchedule
 from tiering.policy.backups import parse_strategy
 from tiering.policy.parser import parse_policies
 
-PROJECT = Path(__file__).parents[2]
-DOCUMENT: dict[str, Any] = yaml.safe_load((PROJECT / "prefect.yaml").read_text())
-DEPLOYMENTS: list[dict[str, Any]] = DOCUMENT["deployments"]
 NAMES = [f"{entry['entrypoint'].rsplit('.', 1)[-1]}/{entry['name']}" for entry in DEPLOYMENTS]
 
 each_deployment = pytest.mark.parametrize("entry", DEPLOYMENTS, ids=NAMES)
@@ -42,13 +37,6 @@ each_deployment = pytest.mark.parametrize("entry", DEPLOYMENTS, ids=NAMES)
 def unknown_keys(given: dict[str, Any], model: type[BaseModel]) -> set[str]:
     known = set(model.model_fields) | {field.alias for field in model.model_fields.values() if field.alias}
     return given.keys() - known
-
-
-def flow_of(entry: dict[str, Any]) -> Flow[..., Any]:
-    module, _, name = entry["entrypoint"].rpartition(".")
-    found = getattr(importlib.import_module(module), name)
-    assert isinstance(found, Flow), f"{entry['entrypoint']} is no flow"
-    return found
 
 
 def test_prefect_knows_every_key_of_the_file() -> None:

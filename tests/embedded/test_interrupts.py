@@ -9,11 +9,11 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from tests.support.processes import left_in
 from tests.support.seeds import choose_seed
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
@@ -21,17 +21,6 @@ from tiering.embedded import Stack
 pytestmark = pytest.mark.slow
 
 PROJECT = Path(__file__).resolve().parents[2]
-
-
-def left_in(directory: Path) -> list[str]:
-    """List the processes whose working directory or command line is in a directory."""
-    found = []
-    for entry in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            command = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
-            if str(directory) in command or os.readlink(entry / "cwd").startswith(str(directory)):
-                found.append(command)
-    return found
 
 
 def lines_until(program: subprocess.Popen[str], words: str) -> Iterator[str]:

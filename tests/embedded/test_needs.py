@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.policy.test_lint import DOCUMENTS, OWN
+from tests.policy.samples import DOCUMENTS, OWN
 from tiering.embedded import Stack, find_unused_services
 from tiering.embedded.stack import GIVEN_BY
 from tiering.errors import PolicyError

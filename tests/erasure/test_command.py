@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.cli.test_commands import environment
+from tests.support.commands import environment
 from tests.support.setups.personal_data import PERSON, open_people
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.cli.main import main

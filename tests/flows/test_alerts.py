@@ -21,8 +21,8 @@ from deployments.runtime.first_backups import FirstBackups, schedule_first_backu
 from flows.backup import backup
 from flows.lifecycle import hot_to_warm
 from tasks.drill import send_notification
-from tests.recovery.test_notify import http_receiver
 from tests.support.servers.prefect_server import serve
+from tests.support.servers.receivers import http_receiver
 from tests.support.servers.shared_prefect import add_deployment
 from tests.support.setups.flow_runs import PROJECT, run
 from tests.support.setups.table_dataset import World, days_ago

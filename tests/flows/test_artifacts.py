@@ -19,12 +19,12 @@ from prefect.runtime import flow_run
 from deployments.runtime.events import emit_alert_events
 from flows.lifecycle import hot_to_warm
 from tasks import artifacts, backup, drill, report, restores
-from tests.flows.test_restores import events
+from tests.flows.events import events
 from tests.support.difficult import TEXTS, acting, covers, demand_harmless, rendered
 from tests.support.setups.flow_runs import PROJECT, artifact, environment, run
 from tests.support.setups.table_dataset import World, days_ago
 from tests.support.wait import run_program, wait_until
-from tests.text.test_outputs import drill_report
+from tests.text.outputs import drill_report
 from tiering.backup.api import LogGap
 from tiering.lifecycle.checkpoints import CheckpointReport, RuleFailure
 from tiering.lifecycle.lake.deep_archive import RestoreChange

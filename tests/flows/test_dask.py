@@ -10,7 +10,7 @@ import pytest
 
 from flows.lifecycle import hot_to_warm
 from tests.flows.cluster import dask_cluster
-from tests.flows.test_steps import REFUSE, at_state, chain, chains
+from tests.flows.move_steps import REFUSE, at_state, chain, chains
 from tests.support.setups.flow_runs import environment, run, states
 from tests.support.setups.table_dataset import World, days_ago
 from tiering.settings import Settings

@@ -10,7 +10,7 @@ import pytest
 from prefect.client.orchestration import SyncPrefectClient, get_client
 
 from deployments.runtime import backup_queue
-from tests.deployments.test_prefect_yaml import DEPLOYMENTS
+from tests.deployments.shipped import DEPLOYMENTS
 from tests.support.setups.flow_runs import PROJECT
 from tiering.embedded.processes import inherited_environment
 from tiering.launch import command_of

@@ -8,10 +8,8 @@ import select
 import shutil
 import signal
 import socket
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -23,13 +21,22 @@ from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.objects import StateType
 from prefect.states import Cancelling, Crashed
 
-from deployments.runtime.bringup import PRELOAD_VARIABLES
 from deployments.runtime.engine import SLOW_START, SOCKET, connect, has_fork_server
 from deployments.runtime.forks import listen
 from deployments.runtime.lateness import skip_if_superseded
-from tests.flows.test_worker import applied, client, resting, state_type
+from tests.flows.workers import (
+    ENDS,
+    Processes,
+    applied,
+    client,
+    forks_of,
+    launched,
+    processes,
+    resting,
+    state_type,
+)
 from tests.support.setups.flow_runs import PROJECT, environment
-from tests.support.setups.table_dataset import NOW, World, days_ago
+from tests.support.setups.table_dataset import World, days_ago
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import (
@@ -45,68 +52,7 @@ from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
 
-__all__ = ["applied", "client", "resting"]
-DEPLOYMENT = "hot-to-warm/market-data"
-ENDS = (StateType.COMPLETED, StateType.FAILED, StateType.CRASHED)
-
-
-def launched(project: Path, *module: str) -> list[str | Path]:
-    """Build the command that runs a module of a checkout, as `tiering.launch.command_of` does for its own."""
-    return [sys.executable, "-P", project / "tiering" / "launch.py", *module]
-
-
-@dataclass
-class Processes:
-    """A worker, its log and, for most tests, a fork server."""
-
-    variables: dict[str, str]
-    directory: Path
-    client: SyncPrefectClient
-
-    @property
-    def log(self) -> str:
-        return (self.directory / "worker.log").read_text()
-
-    @contextmanager
-    def start(self, name: str, *module: str, project: Path = PROJECT) -> Iterator[ProcessIdentity]:
-        process = spawn(
-            ServerCommand(name, launched(project, *module), self.directory / f"{name}.log", self.variables, project)
-        )
-        try:
-            yield process
-        finally:
-            stop(process, signal.SIGTERM, 15.0)
-
-    def worker(self) -> Any:
-        return self.start("worker", "prefect", "worker", "start", "--pool", "local", "--type", "process")
-
-    def fork_server(self, project: Path = PROJECT) -> Any:
-        home = self.variables["PREFECT_HOME"]
-        return self.start(
-            "resident", "deployments.resident", "--home", home, "--logs", str(self.directory), project=project
-        )
-
-    def submit(self, **parameters: Any) -> UUID:
-        deployment = self.client.request("GET", f"/deployments/name/{DEPLOYMENT}").json()
-        given = deployment["parameters"] | {"at": NOW.isoformat(), "dataset": "market_bars"} | parameters
-        answer = self.client.request(
-            "POST", f"/deployments/{deployment['id']}/create_flow_run", json={"parameters": given}
-        )
-        return UUID(answer.json()["id"])
-
-    def wait(self, run: UUID, *states: StateType) -> StateType:
-        wait_until(lambda: state_type(self.client, run) in states, f"{run} to be {states}")
-        found = state_type(self.client, run)
-        assert found is not None
-        return found
-
-
-@pytest.fixture
-def processes(
-    applied: dict[str, str], resting: None, client: SyncPrefectClient, fresh_settings: Settings, tmp_path: Path
-) -> Processes:
-    variables = applied | environment(fresh_settings) | PRELOAD_VARIABLES
-    return Processes(variables, tmp_path, client)
+__all__ = ["processes", "applied", "client", "resting"]
 
 
 @contextmanager
@@ -115,10 +61,6 @@ def blocked(world: World) -> Iterator[None]:
     with world.stores.hot.transaction("hold up", "bars") as connection, connection.cursor() as cursor:
         cursor.execute("LOCK TABLE hot.market_bars IN ACCESS EXCLUSIVE MODE")
         yield
-
-
-def forks_of(process: ProcessIdentity) -> list[ProcessIdentity]:
-    return [found for found in find_descendants(process.pid) if is_running(found)]
 
 
 def test_runs_complete_cancel_and_crash_without_leaving_processes(world: World, processes: Processes) -> None:

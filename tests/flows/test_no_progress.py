@@ -12,8 +12,7 @@ from prefect.client.schemas.objects import StateType
 
 from flows.lifecycle import hot_to_warm
 from tasks.lifecycle import sweep_copies
-from tests.flows.test_engine import ENDS, forks_of, processes
-from tests.flows.test_worker import applied, client, resting
+from tests.flows.workers import ENDS, applied, client, forks_of, processes, resting
 from tests.support.servers.faulty_proxy import FaultyProxy
 from tests.support.setups.flow_runs import run, states, task_runs
 from tests.support.setups.table_dataset import NOW, days_ago

@@ -10,16 +10,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from prefect.client.orchestration import get_client
 from pydantic import SecretStr
 
 from flows.lifecycle import archive
 from flows.restores import rehydrate_objects
 from tasks.restores import AVAILABLE_EVENT
+from tests.flows.events import events
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.file_dataset import POLICIES, Files
 from tests.support.setups.flow_runs import artifact, environment
-from tests.support.wait import wait_until
 from tiering.cli.main import main
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import files as ops
@@ -68,18 +67,6 @@ def grow_old(files: Files, *names: str) -> None:
 
 def run(flow: Any, **parameters: Any) -> Any:
     return flow(**{"at": datetime.now(UTC), **parameters}, return_state=True)
-
-
-def events(name: str, count: int) -> list[dict[str, Any]]:
-    """Read the events of a name once so many have come: the server takes them in its own time."""
-    wanted = {"filter": {"event": {"name": [name]}}}
-    with get_client(sync_client=True) as client:
-
-        def enough() -> list[dict[str, Any]]:
-            found = list(client.request("POST", "/events/filter", json=wanted).json()["events"])
-            return found if len(found) >= count else []
-
-        return wait_until(enough, f"{count} events {name}")
 
 
 def test_archived_files_are_restored_on_request_and_reported(files: Files, capsys: pytest.CaptureFixture[str]) -> None:

@@ -9,16 +9,15 @@ from collections import Counter
 from contextvars import copy_context
 from datetime import datetime
 from pathlib import Path
-from typing import Any
 
 import pytest
 from prefect import flow
-from prefect.client.orchestration import get_client
 from prefect.utilities.math import lower_clamp_multiple
 
 from flows.lifecycle import hot_to_warm, submit_move
 from tasks.options import EFFECT
 from tasks.runner import ThreadsOrDask
+from tests.flows.move_steps import REFUSE, at_state, chain, chains, task_runs
 from tests.support.setups.flow_runs import PROJECT, artifact, ask, refuse_unit, run
 from tests.support.setups.table_dataset import NOW, World, days_ago
 from tests.support.wait import wait_until
@@ -34,66 +33,12 @@ DAYS = range(27, 19, -1)
 BAD, LEASED, BROKEN, HOPELESS = (days_ago(days) for days in (26, 25, 24, 23))
 
 
-def task_runs(flow_run_id: object, count: int) -> list[dict[str, Any]]:
-    """Wait until `count` task runs of a flow run have ended, and return them. The server learns of them by events."""
-    found: list[dict[str, Any]] = []
-
-    def all_ended() -> bool:
-        body = {"flow_runs": {"id": {"any_": [str(flow_run_id)]}}, "sort": "EXPECTED_START_TIME_ASC"}
-        with get_client(sync_client=True) as client:
-            found[:] = client.request("POST", "/task_runs/filter", json=body).json()
-        return len([one for one in found if one["end_time"]]) >= count
-
-    wait_until(all_ended, f"{count} task runs that ended")
-    return found
-
-
-def chains(flow_run_id: object, groups: int) -> list[list[str]]:
-    """Follow the edges of the server's graph from each seal, and return each path as `step: state` of its task runs."""
-    runs = {one["id"]: one for one in task_runs(flow_run_id, 5 + 5 * groups)}
-    with get_client(sync_client=True) as client:
-        nodes = dict(client.request("GET", f"/flow_runs/{flow_run_id}/graph-v2").json()["nodes"])
-
-    def linked(node: dict[str, Any], side: str) -> set[str]:
-        return {edge["id"] for edge in node[side]}  # the server repeats an edge for each input of its source
-
-    found = []
-    for node in sorted((one for one in nodes.values() if one["label"].startswith("seal ")), key=lambda n: n["label"]):
-        (begin,) = linked(node, "parents")
-        assert nodes[begin]["label"].startswith("begin moves")
-        path = [node]
-        while path[-1]["children"]:
-            (child,) = linked(path[-1], "children")
-            assert linked(nodes[child], "parents") == {path[-1]["id"]}
-            path.append(nodes[child])
-        found.append([f"{one['label'].split()[0]}: {runs[one['id']]['state_name']}" for one in path])
-    return found
-
-
-def chain(**states: str) -> list[str]:
-    return [f"{step}: {states.get(step, 'Completed')}" for step in ("seal", "check", "copy", "verify", "commit")]
-
-
 @flow(name="one-group", task_runner=ThreadsOrDask())
 def one_group(units: dict[int, Unit]) -> tuple[dict[str, str], dict[str, str]]:
     group = submit_move(MoveGroup(units, NOW, "the group's run")).result()
     return group.failed, group.leased
 
 
-def at_state(world: World, state: str, when: str, action: str) -> None:
-    """Make the server run a statement whenever a move that meets a condition is about to reach a state."""
-    with world.stores.warm.transaction("arrange", "a trigger") as connection:
-        execute(
-            connection,
-            f"""CREATE FUNCTION tiering.at_state() RETURNS trigger LANGUAGE plpgsql AS
-                $$BEGIN {action}; RETURN NEW; END$$;
-                CREATE TRIGGER at_state BEFORE UPDATE ON tiering.move FOR EACH ROW
-                WHEN (NEW.state = '{state}' AND OLD.state <> '{state}' AND {when})
-                EXECUTE FUNCTION tiering.at_state()""",
-        )
-
-
-REFUSE = "RAISE EXCEPTION 'refused by the test' USING ERRCODE = 'XX001'"
 WAIT_FOR_TWO_COMMITS = """WHILE (SELECT count(*) FROM tiering.move WHERE state = 'COMMITTED') < 2 LOOP
     ASSERT clock_timestamp() < now() + interval '2 minutes', 'the other groups do not move';
     PERFORM pg_sleep(0.05);

@@ -16,51 +16,27 @@ from uuid import uuid4
 
 import pytest
 import yaml
-from prefect.client.orchestration import SyncPrefectClient, get_client
+from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.objects import FlowRun, State, StateType
 from prefect.events import emit_event
 from prefect.events.schemas.automations import AutomationCore
 from prefect.states import Completed, Pending, Running
 
-from tests.deployments.test_prefect_yaml import DEPLOYMENTS as ENTRIES
-from tests.deployments.test_prefect_yaml import flow_of
+from tests.deployments.shipped import DEPLOYMENTS as ENTRIES
+from tests.deployments.shipped import flow_of
+from tests.flows.workers import applied, client, resting, state_type
 from tests.support.setups.flow_runs import PROJECT, environment, refuse_unit, states
 from tests.support.setups.table_dataset import NOW, World, days_ago
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, spawn, stop
 from tiering.settings import Settings
+
+__all__ = ["applied", "client", "resting"]
 
 pytestmark = pytest.mark.slow
 
 DEPLOYMENTS = sorted(f"{flow_of(entry).name}/{entry['name']}" for entry in ENTRIES)
-
-
-@pytest.fixture
-def client(prefect: None) -> Iterator[SyncPrefectClient]:
-    with get_client(sync_client=True) as opened:
-        yield opened
-
-
-@pytest.fixture(scope="module")
-def applied(prefect_environment: dict[str, str]) -> dict[str, str]:
-    """Apply prefect.yaml and the automations, as `make up` does; yields a client's variables."""
-    variables = inherited_environment() | prefect_environment | {"PREFECT_WORKER_QUERY_SECONDS": "1"}
-    command = [sys.executable, "-m", "deployments.apply", str(PROJECT)]
-    done = subprocess.run(command, env=variables, cwd=PROJECT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return variables
-
-
-@pytest.fixture
-def resting(applied: dict[str, str], client: SyncPrefectClient) -> Iterator[None]:
-    """Pause all schedules, so that scheduled runs do not occupy the test's worker."""
-    found = [one["id"] for one in client.request("POST", "/deployments/filter", json={}).json() if one["schedules"]]
-    for deployment in found:
-        client.request("POST", f"/deployments/{deployment}/pause_deployment")
-    yield
-    for deployment in found:
-        client.request("POST", f"/deployments/{deployment}/resume_deployment")
 
 
 @pytest.fixture
@@ -268,8 +244,3 @@ def begin_run(client: SyncPrefectClient, flow_id: Any) -> Any:
     run = client.request("POST", "/flow_runs/", json=body).json()["id"]
     client.set_flow_run_state(run, Running(), force=True)
     return run
-
-
-def state_type(client: SyncPrefectClient, run: Any) -> StateType | None:
-    state = client.read_flow_run(run).state
-    return state.type if state else None

@@ -11,6 +11,7 @@ from bson import Code, Timestamp
 from pymongo import CursorType, ReplaceOne, WriteConcern
 from pymongo.errors import OperationFailure
 
+from tests.gateway.bars import ALL, NEWEST, OLD, ONE, SHARE
 from tests.gateway.differential import compare
 from tests.gateway.shapes import UNIQUE, create_indexes, document_of, fill
 from tests.support.seeds import choose_seed
@@ -18,10 +19,7 @@ from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, World, conten
 from tests.support.wait import wait_until
 from tiering.gateway import api
 
-ONE, ALL = 13, 39
-SHARE, NEWEST = {"symbol": "600001"}, [("trade_date", -1), ("_id", 1)]
 CASELESS = {"locale": "en", "strength": 2}
-OLD = document_of(BARS, 1, 2)
 
 
 def test_random_commands_give_the_answers_of_an_untrimmed_twin(empty: World) -> None:

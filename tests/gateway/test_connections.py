@@ -14,8 +14,8 @@ from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 from pymongo.server_api import ServerApi
 
+from tests.gateway.bars import ALL
 from tests.gateway.shapes import fill
-from tests.gateway.test_answers import ALL
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.setups.gateway import APP, BARS, STATE, World
 from tests.support.wait import run_program, wait_until

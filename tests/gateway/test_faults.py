@@ -10,8 +10,8 @@ import pytest
 from pydantic import SecretStr
 from pymongo.errors import ConnectionFailure, OperationFailure
 
+from tests.gateway.bars import ALL, NEWEST, OLD, ONE, SHARE
 from tests.gateway.shapes import document_of, fill
-from tests.gateway.test_answers import ALL, NEWEST, OLD, ONE, SHARE
 from tests.support.move_units import NOW as LATER
 from tests.support.move_units import cool
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy

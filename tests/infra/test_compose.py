@@ -7,7 +7,6 @@ import stat
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
@@ -15,11 +14,10 @@ import yaml
 from deployments.runtime.prefect_settings import SERVER_TUNING
 from infra.make_env import IMAGES
 from tests.infra.checkers import INFRA, planted, run
+from tests.infra.manifests import COMPOSE, SERVICES
 from tiering.embedded.install.lock import LOCKS, read_lock
 from tiering.settings import Settings, load_settings
 
-COMPOSE = INFRA / "compose.yaml"
-SERVICES: dict[str, dict[str, Any]] = yaml.safe_load(COMPOSE.read_text())["services"]
 STORES = {
     "postgres",
     "mongo",

@@ -16,9 +16,9 @@ import yaml
 
 from infra.kubernetes.exports.start import describe_pool
 from tests.infra.checkers import INFRA, planted, run
+from tests.infra.manifests import MANIFESTS, documents
 
 ROOT = INFRA.parent
-MANIFESTS = INFRA / "kubernetes"
 OPERATORS = {"Cluster", "Database", "MongoDBCommunity"}
 """The operators' custom resources, for which no linter has schemas."""
 COMPONENTS = ("prefect", "monitoring", "exports", "regions", "operators")
@@ -94,11 +94,6 @@ def test_linters_find_an_injected_fault(name: str, tmp_path: Path) -> None:
     copy = copied(tmp_path)
     planted(copy / name, *FAULTS[name], (copy / name).parent)
     assert not check(copy / "stores" if name.startswith("stores") else copy, tmp_path)[0]
-
-
-def documents(*folders: str) -> list[dict[str, Any]]:
-    files = [file for folder in folders for file in sorted((MANIFESTS / folder).glob("*.yaml"))]
-    return [document for file in files for document in yaml.safe_load_all(file.read_text()) if "kind" in document]
 
 
 @pytest.fixture

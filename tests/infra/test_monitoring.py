@@ -13,8 +13,7 @@ from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from tests.infra.checkers import INFRA, planted, run
-from tests.infra.test_compose import SERVICES
-from tests.infra.test_kubernetes import documents
+from tests.infra.manifests import SERVICES, documents
 from tiering.settings import Settings
 
 PROMETHEUS = INFRA / "prometheus" / "prometheus.yaml"

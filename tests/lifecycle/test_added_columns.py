@@ -133,7 +133,7 @@ def test_values_that_cannot_be_known_are_named_in_a_warning(fresh_settings, tmp_
 
 @pytest.mark.slow
 def test_compaction_gives_the_default_to_iceberg_readers(fresh_settings, tmp_path):
-    from tests.stores.test_lake import outside_catalog
+    from tests.support.setups.lake_table import outside_catalog
 
     site = Installation.on(fresh_settings, tmp_path)
     spread(site)

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.lifecycle.test_store_failures import assert_clear, with_settings
+from tests.lifecycle.store_failures import assert_clear, with_settings
 from tests.support.fakes import Tripwire, wired
 from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering import errors

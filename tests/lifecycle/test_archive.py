@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import replace
 from datetime import datetime, timedelta
 
 import pytest
-from pydantic import SecretStr
 
-from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.lifecycle.archived_units import DEEP, IA, LOOKS, OLD, cold_world, glacier, look, moto, unit, with_ladder
+from tests.support.setups.table_dataset import World
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
@@ -21,67 +18,16 @@ from tiering.lifecycle.lake.lake_file import fetched
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.plan.storage_class import ready_about
 from tiering.lifecycle.sweep import sweep
-from tiering.model import Span, State, StorageClass, Tier, Transition
+from tiering.model import Span, State, Tier, Transition
 from tiering.settings import Settings
-from tiering.stores.ledger.records import UnitRecord
 
-IA, DEEP = StorageClass.STANDARD_IA, StorageClass.DEEP_ARCHIVE
-OLD, NEW = days_ago(2200), days_ago(1)
-LOOKS = 30
-
-
-@pytest.fixture(scope="module")
-def moto() -> Iterator[Moto]:
-    with Moto() as running:
-        running.restore_in_steps(LOOKS)
-        yield running
-
-
-def with_ladder(world: World, *steps: tuple[StorageClass, Span]) -> World:
-    dataset = replace(world.dataset, storage=steps)
-    kept = tuple(dataset if d.name == dataset.name else d for d in world.stores.policies.datasets)
-    stores = replace(world.stores, policies=replace(world.stores.policies, datasets=kept))
-    return replace(world, stores=stores, dataset=dataset)
-
-
-@contextmanager
-def cold_world(settings: Settings) -> Iterator[World]:
-    """One old cold unit, one new hot unit, and storage classes of which only the first is due."""
-    with open_world(settings) as opened:
-        world = with_ladder(opened, (IA, Span(months=36)))
-        world.insert_day(OLD)
-        world.insert_day(NEW)
-        world.run(Transition.HOT_TO_WARM)
-        world.run(Transition.WARM_TO_COLD)
-        assert unit(world).tier is Tier.COLD
-        yield world
+__all__ = ["glacier", "moto"]
 
 
 @pytest.fixture
 def world(fresh_settings: Settings) -> Iterator[World]:
     with cold_world(fresh_settings) as opened:
         yield opened
-
-
-@pytest.fixture
-def glacier(fresh_settings: Settings, moto: Moto) -> Iterator[World]:
-    """The same on a store whose restores take time, with the old unit in deep archive."""
-    changed = {"s3_url": moto.url, "s3_access_key": SecretStr(ACCESS_KEY), "s3_secret_key": SecretStr(SECRET_KEY)}
-    settings = fresh_settings.model_copy(update=changed)
-    with open_world(settings) as opened:
-        opened.stores.objects.ensure_bucket(versioned=True)
-        opened.stores.files.ensure_bucket(versioned=True)
-    with cold_world(settings) as opened:
-        deep = with_ladder(opened, (IA, Span(months=36)), (DEEP, Span(months=60)))
-        deep.run(Transition.ARCHIVE)
-        assert unit(deep).storage_class is DEEP
-        yield deep
-
-
-def unit(world: World) -> UnitRecord:
-    found = world.stores.ledger.unit(world.dataset.name, OLD)
-    assert found
-    return found
 
 
 def object_class(world: World) -> str:
@@ -95,11 +41,6 @@ def in_lake(world: World) -> set[str]:
 def read(world: World) -> None:
     with fetched(world.stores, unit(world)):
         pass
-
-
-def look(world: World, times: int) -> None:
-    for _ in range(times):
-        world.stores.objects.stat(world.stores.key(unit(world).location))
 
 
 def test_cold_object_moves_through_the_storage_classes(world: World) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from tests.stores.test_lake import outside_catalog
+from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle

@@ -12,11 +12,11 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from tests.stores.test_lake import outside_catalog
 from tests.support.children import GO, kill_after
 from tests.support.growth import calls
 from tests.support.seeds import choose_seed
 from tests.support.setups.document_dataset import open_documents, raw
+from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle.fsck import fsck

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.test_archive import DEEP, IA, LOOKS, OLD, glacier, look, moto, unit
+from tests.lifecycle.archived_units import DEEP, IA, LOOKS, OLD, glacier, look, moto, unit
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.personal_data import PERSON, People, open_people
 from tests.support.setups.table_dataset import NOW, World, days_ago

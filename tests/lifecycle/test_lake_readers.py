@@ -8,7 +8,7 @@ import pytest
 
 from tests.faults.tables.shapes import AUDIT, BARS
 from tests.matrix.cells import JOURNEYS, ROWS, insert_day
-from tests.stores.test_lake import outside_catalog
+from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import open_world
 from tiering.query.stores.duck import duckdb_connection
 

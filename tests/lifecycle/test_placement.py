@@ -13,7 +13,7 @@ import pytest
 from pydantic import SecretStr
 from redis import RedisCluster
 
-from tests.cli.test_commands import environment
+from tests.support.commands import environment
 from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering.cli.main import main
 from tiering.embedded import Stack

@@ -9,10 +9,10 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from tests.lifecycle.test_archive import LOOKS, OLD, glacier, look, moto
-from tests.stores.test_lake import outside_catalog
+from tests.lifecycle.archived_units import LOOKS, OLD, glacier, look, moto
 from tests.support.children import GO, kill_after
 from tests.support.seeds import choose_seed
+from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle.api import survey

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -13,6 +13,7 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
+from tests.lifecycle.store_failures import assert_clear, with_settings
 from tests.support.fakes import Tripwire, wired
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy, http_answer
 from tests.support.setups.table_dataset import World, days_ago, open_world
@@ -24,7 +25,6 @@ from tiering.lifecycle import install
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
 from tiering.settings import Settings
-from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import execute
 
 
@@ -32,22 +32,6 @@ from tiering.stores.postgres.connection import execute
 def world(fresh_settings: Settings) -> Iterator[World]:
     with open_world(fresh_settings) as opened:
         yield opened
-
-
-def with_settings(world: World, settings: Settings, **changed: object) -> AbstractContextManager[Stores]:
-    """Open the same stores with some settings changed."""
-    return open_stores(settings.model_copy(update=changed), world.stores.policies)
-
-
-def assert_clear(error: errors.TieringError, *words: str) -> None:
-    """Assert that an error names the operation, the subject and a remedy, and contains no password."""
-    text = str(error)
-    assert error.operation
-    assert error.subject
-    assert error.hint, text
-    assert "Traceback" not in text
-    for word in words:
-        assert word in text, text
 
 
 def begin(world: World, transition: Transition = Transition.HOT_TO_WARM) -> int:

@@ -15,12 +15,12 @@ from psycopg2.extras import execute_values
 from redis import Redis
 
 from tests.backup.mongo import changes
-from tests.backup.test_redis import contents, fill
 from tests.faults.recovery.mongo_pitr import Archiver
 from tests.faults.tables.shapes import AUDIT, BARS, Shape
 from tests.support.setups.access_client import TODAY, bar, client, installed, run, until_values_are_taken
 from tests.support.setups.document_dataset import open_documents, raw
 from tests.support.setups.postgres_backup import DATABASE, MEMORY, PgWorld
+from tests.support.setups.redis_backup import contents, fill
 from tests.support.setups.table_dataset import World, days_ago, open_world
 from tests.support.wait import wait_until
 from tiering.access import QUOTE, SESSION

@@ -15,7 +15,7 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis
 
-from tests.backup.mongo.test_replica_set import ReplicaSet, url_of
+from tests.support.servers.replica_set import ReplicaSet, url_of
 from tests.support.setups.access_client import one_redis
 from tests.support.wait import wait_until
 from tiering.embedded import Stack

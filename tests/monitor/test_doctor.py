@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
-from tests.cli.test_commands import environment
+from tests.support.commands import environment
 from tests.support.setups.table_dataset import POLICIES, open_world
 from tests.support.wait import run_program
 from tiering.embedded.ports import choose_port

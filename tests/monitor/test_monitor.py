@@ -22,8 +22,15 @@ from psycopg2.extras import REPLICATION_PHYSICAL, PhysicalReplicationConnection
 from pydantic import SecretStr
 from redis import Redis
 
-from tests.access.test_client import configuration
-from tests.support.setups.access_client import OneRedis, client, installed, one_redis, run, until_values_are_taken
+from tests.support.setups.access_client import (
+    OneRedis,
+    client,
+    configuration,
+    installed,
+    one_redis,
+    run,
+    until_values_are_taken,
+)
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import PREFS

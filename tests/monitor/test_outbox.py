@@ -5,7 +5,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from pydantic import SecretStr
 
-from tests.recovery.test_notify import http_receiver, serving
+from tests.support.servers.receivers import http_receiver, serving
 from tiering.monitor.outbox import KEEP_SECONDS, RETRY_SECONDS_MIN, Outbox
 from tiering.recovery.notify import Notice
 

@@ -16,8 +16,8 @@ from datetime import UTC, datetime
 import pytest
 from pydantic import SecretStr
 
-from tests.cli.test_commands import environment
 from tests.monitor.decade import DAY, lay_out
+from tests.support.commands import environment
 from tests.support.difficult import TEXTS, acting, squeezed
 from tiering import errors
 from tiering.backup import api as backups

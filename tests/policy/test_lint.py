@@ -8,17 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.policy.samples import CLASS, DOCUMENTS, OWN, TABLE
 from tiering.policy.lint import PolicyFile, lint
 from tiering.policy.parser import parse_policies
 from tiering.policy.usage import stores_named
 
 SHIPPED = (Path(__file__).parents[2] / "deployments/policies.yaml").read_text()
-CLASS = "telemetry: {hot_to_warm: 7d, warm_to_cold: 6mo, retention: 5y}\n"
 NO_WARM = "telemetry: {retention: 5y}\n"
-TABLE = "  readings: {class: telemetry, time_column: ts, key: [sensor, ts], unit: 1d}\n"
-DOCUMENTS = "  events: {class: telemetry, hot: mongodb, warm: mongodb, time_column: ts, key: [ts, _id], unit: 1d}\n"
 FILES = "  scans: {class: telemetry, hot: s3, warm: s3, time_column: ts, key: [ts, key], unit: 1d, prefix: scans/}\n"
-OWN = f"{CLASS}datasets:\n{TABLE}"
 NOTHING = ("problem", "datasets", "nothing_moves")
 
 

@@ -25,8 +25,8 @@ from tests.query.predicate_rows import EXACT_TEXTS, literals
 from tests.query.predicate_worlds import Expected, Source, Verdicts, choose_places, move, open_source, spread
 from tests.query.predicates import Predicate, canonical, draw, lake_sql, truth_of
 from tests.query.predicates_iceberg import NotExpressible, translate
-from tests.stores.test_lake import outside_catalog
 from tests.support.seeds import choose_seed
+from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW
 from tiering.lifecycle import install
 from tiering.model import EXACT_COLUMN, Form, Kind, Transition

@@ -5,11 +5,11 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.stores.test_lake import outside_catalog
 from tests.support import damage
 from tests.support.damage import LAKE_BACKUPS, ROWS, flip_bit, reconcile, sweep, totals
 from tests.support.people import EAST, WEST, West, erase
 from tests.support.setups.installation import NOW
+from tests.support.setups.lake_table import outside_catalog
 from tiering import errors
 from tiering.access import Budgets, open_sync_access
 

@@ -5,18 +5,13 @@ from base64 import b64encode
 
 import pytest
 
-from tests.support.setups.archived import archived
+from tests.support.setups.archived import archived, set_key
 from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.slow
 
 NEW_KEY = b64encode(b"n" * 32).decode()
 STORES = ("lake", "postgresql", "mongodb", "configuration")
-
-
-def set_key(site, keys):
-    file = site.directory / ".env"
-    file.write_text(re.sub("(?m)^TIERING_BACKUP_KEY=.*", f"TIERING_BACKUP_KEY={keys}", file.read_text()))
 
 
 def backup_keys(site, prefix=""):

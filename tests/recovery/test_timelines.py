@@ -1,12 +1,11 @@
 """Several recoveries in a row, and copies that run beside the primary."""
 
 import random
-import subprocess
 from datetime import timedelta
 
 import pytest
 
-from tests.support.setups.archived import archived
+from tests.support.setups.archived import archived, clone
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.standby import StandbyPostgres
@@ -100,16 +99,6 @@ def test_a_backup_of_a_side_copy_never_becomes_latest(site):
             assert len({timeline_of(one) for one in (site, copy, other)}) == 3
         back_up(copy, "--primary")
     assert site.ids_at("latest") == {1}
-
-
-def clone(site, name, *options):
-    data = site.directory / name / "data"
-    data.parent.mkdir(mode=0o711)
-    url = site.setting("hot_pg_url")
-    subprocess.run(
-        [site.stack.postgres.bin / "pg_basebackup", "-d", url, "-c", "fast", "-D", data, *options], check=True
-    )
-    return data
 
 
 def test_a_copy_made_by_other_tools_does_not_displace_the_primary(site):

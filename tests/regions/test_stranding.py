@@ -11,10 +11,10 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.backup.test_redis_aof import single  # noqa: F401
 from tests.faults.regions.pair import Documents, Rows, Writer, execute, open_pair
 from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.servers.moto import Moto
+from tests.support.setups.redis_backup import single  # noqa: F401
 from tests.support.setups.two_regions import EAST, LIFE, POLICY, WEST
 from tests.support.wait import run_program, wait_until
 from tiering import errors

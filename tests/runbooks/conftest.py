@@ -5,21 +5,13 @@ import tempfile
 from pathlib import Path
 
 import pytest
-import yaml
 
 from deployments.runtime import bringup
 from tests.runbooks.pages import Shell
+from tests.runbooks.unscheduled import write_unscheduled_deployments
 from tests.support.setups.installation import Installation
 from tiering.embedded import Stack
 from tiering.embedded.stack import ignore_report
-from tiering.launch import PROJECT
-
-
-def write_unscheduled_deployments(directory):
-    """Give a project the shipped deployments without their schedules, so that only the test starts flows."""
-    document = yaml.safe_load(Path(PROJECT, "prefect.yaml").read_text())
-    document["deployments"] = [entry | {"schedules": []} for entry in document["deployments"]]
-    (directory / "prefect.yaml").write_text(yaml.safe_dump(document))
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from pathlib import Path
 from dotenv import dotenv_values
 
 from deployments.runtime import bringup
-from tests.runbooks.conftest import write_unscheduled_deployments
 from tests.runbooks.pages import Shell
+from tests.runbooks.unscheduled import write_unscheduled_deployments
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering.backup.api import backups_of

@@ -5,7 +5,7 @@ import ast
 import pytest
 
 from tests.runbooks.pages import NOT_RUN, RUNBOOKS, Shell, commands, follows, sections, split
-from tests.test_tidy import sources
+from tests.support.sources import sources
 
 PAGES = sorted(file.stem for file in RUNBOOKS.glob("*.md"))
 

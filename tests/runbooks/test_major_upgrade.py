@@ -7,11 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.backup.test_isolation import query
 from tests.runbooks.lost import new_directory
 from tests.runbooks.pages import Shell
 from tests.support.setups.installation import Installation
-from tests.support.setups.postgres_backup import PgWorld
+from tests.support.setups.postgres_backup import PgWorld, query
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.embedded.binaries import find_postgres_bin

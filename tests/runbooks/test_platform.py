@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from deployments.runtime import bringup
-from tests.recovery.test_lost_key import set_key
-from tests.runbooks.conftest import write_unscheduled_deployments
 from tests.runbooks.pages import Shell, follows
+from tests.runbooks.unscheduled import write_unscheduled_deployments
+from tests.support.setups.archived import set_key
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tests.support.wait import wait_until
 

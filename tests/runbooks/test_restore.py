@@ -5,9 +5,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.runbooks.conftest import write_unscheduled_deployments
 from tests.runbooks.lost import new_directory, wait_archived
 from tests.runbooks.pages import Shell, follows
+from tests.runbooks.unscheduled import write_unscheduled_deployments
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering.embedded import Stack

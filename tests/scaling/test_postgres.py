@@ -14,7 +14,7 @@ import pytest
 from psycopg2 import sql
 from pydantic import SecretStr
 
-from tests.cli.test_commands import Run, document, environment, run  # noqa: F401 - a fixture
+from tests.support.commands import Run, document, environment, run  # noqa: F401 - a fixture
 from tests.support.setups.table_dataset import POLICIES
 from tiering import errors
 from tiering.embedded import Stack

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
-from tests.access.test_cluster import node
+from tests.support.servers.redis_nodes import node
 from tests.support.setups.access_client import client, installed, one_redis, run, until_values_are_taken
 from tests.support.wait import wait_until
 from tiering import errors

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.stores.objects.contract_objects import fetched
-from tests.stores.test_lake import BEGIN, Bench, bench, outside_catalog, scanned
 from tests.support.growth import calls
+from tests.support.setups.lake_table import BEGIN, Bench, bench, outside_catalog, scanned
 from tiering import errors
 from tiering.backup.stores.lake import table_references
 from tiering.stores.lake.catalog import MANIFEST_FILES_MAX

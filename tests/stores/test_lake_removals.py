@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.stores.test_lake import BARS, BEGIN, bar_rows, bench  # noqa: F401 - a fixture
+from tests.support.setups.lake_table import BARS, BEGIN, bar_rows, bench  # noqa: F401 - a fixture
 from tiering.model import Span
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ from packaging.specifiers import SpecifierSet
 from pyiceberg.schema import Schema
 from pymongo.errors import OperationFailure
 
-from tests.stores.test_lake import BARS, DAY
+from tests.support.setups.lake_table import BARS, DAY
 from tiering import errors
 from tiering.stores.lake.schema import lake_schema, partition_spec, table_properties
 from tiering.stores.mongo.errors import translate

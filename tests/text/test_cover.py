@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.test_tidy import Source, sources
+from tests.support.sources import Source, sources
 
 # Calls that show text to a user or pass it to another program.
 MOUTHS = frozenset((

@@ -7,16 +7,12 @@ import email.policy
 import html
 import json
 import logging
-import os
-import pty
 import re
 import secrets
 import threading
 import urllib.request
 from base64 import b64encode
-from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stderr
-from datetime import UTC, datetime, timedelta
+from contextlib import redirect_stderr
 from io import StringIO
 from pathlib import Path
 
@@ -27,9 +23,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from pydantic import SecretStr
 
 from deployments.runtime.services import supervise
-from tests.recovery.test_notify import http_receiver, mail_receiver
 from tests.support.difficult import HALF, NUL, TEXTS, acting, covers, demand_harmless, squeezed
 from tests.support.directory_objects import DirectoryObjects
+from tests.support.servers.receivers import http_receiver, mail_receiver
+from tests.text.outputs import NOON, drill_report, terminal
 from tiering import errors
 from tiering.access.metrics import ClientMetrics
 from tiering.backup.vault.encrypted import Keyring, Vault
@@ -39,7 +36,6 @@ from tiering.erasure.plan import certificate_text
 from tiering.ingest.files.formats import open_sheets
 from tiering.lifecycle import saved_plans
 from tiering.model.backup import StoreName
-from tiering.model.recovery import Component, Defect, DrillReport, Incident, Measured, Phase, Recovery
 from tiering.model.text import lines, one_line
 from tiering.model.watched import Series
 from tiering.monitor.api import Monitor
@@ -56,7 +52,6 @@ from tiering.recovery.plan.report import markdown_of, summary_of
 from tiering.recovery.recover import RecoveryPlan, RecoveryStep
 from tiering.service import Reporter, Service
 
-NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
 each = pytest.mark.parametrize("text", [*TEXTS.values(), NUL, HALF], ids=[*TEXTS, "NUL", "half a character"])
 
 
@@ -95,27 +90,6 @@ def test_errors_and_notes_stay_text(text: str, capsys: pytest.CaptureFixture[str
     told = capsys.readouterr()
     assert told.out == told.err == lines(text) + "\n"
     assert not acting(told.out)
-
-
-@contextmanager
-def terminal() -> Iterator[list[bytes]]:
-    """Replace stderr with a terminal; afterwards the list holds what was written."""
-    master, slave = pty.openpty()
-    parts: list[bytes] = []
-
-    def read() -> None:
-        try:
-            while part := os.read(master, 65536):
-                parts.append(part)
-        except OSError:  # Linux reports a closed terminal this way
-            return
-
-    reader = threading.Thread(target=read)
-    reader.start()
-    with open(slave, "w", encoding="utf-8", errors="backslashreplace") as stream, redirect_stderr(stream):
-        yield parts
-    reader.join()
-    os.close(master)
 
 
 class Talker(Service):
@@ -220,17 +194,6 @@ def test_notifications_and_mails_are_escaped() -> None:
         assert squeezed(lines(text)) in squeezed(part.get_content())
         assert squeezed(message["Subject"]) == squeezed(one_line(text[:200]))
         assert message["To"] == "b@x.test"
-
-
-def drill_report(text: str) -> DrillReport:
-    """Build a drill report with the text in every text field."""
-    hour = timedelta(hours=1)
-    measured = Measured(Component.MONGODB, True, hour, hour, hour, hour, text)
-    defect, phase = Defect("restore_failed", text, text), Phase("restore", text, 1.0, 1.0)
-    return DrillReport(
-        *("20261123T120000Z-tier2", 2, Incident.COMPLETE_OUTAGE, Recovery.FULL, "all of it", 1, NOON, NOON, NOON),
-        *((), 0, (phase,), (measured,), (defect,), (text,)),
-    )
 
 
 @each

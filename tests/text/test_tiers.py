@@ -13,9 +13,9 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.ingest.files.test_rows import HEADER
+from tests.ingest.files.parsing import HEADER
+from tests.stores.objects.buckets import made, on_seaweed, write
 from tests.stores.objects.contract_objects import fetched
-from tests.stores.objects.test_classes import made, on_seaweed, write
 from tests.support.difficult import TEXTS, covers
 from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering.ingest.files.api import load_file

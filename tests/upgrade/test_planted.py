@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.upgrade.compare import gone, lost
-from tests.upgrade.test_offered import PROJECT, RELEASES, offered_by, read_record
+from tests.upgrade.releases import PROJECT, RELEASES, offered_by, read_record
 
 pytestmark = pytest.mark.slow
 

@@ -6,13 +6,11 @@ against the same stack. The released code is extracted from the Git history of t
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 import uuid
 from collections.abc import Iterator
@@ -24,9 +22,8 @@ import pytest
 
 from tests.upgrade.answers import command_of, lost_keys
 from tests.upgrade.compare import lost
-from tests.upgrade.test_offered import HERE, PROJECT, RELEASES, offered_by, read_record
+from tests.upgrade.releases import HERE, PROJECT, RELEASES, check_out, offered_by, read_record
 
-CODE = ("tiering", "tasks", "flows", "deployments", "infra", "Makefile", "prefect.yaml", "pyproject.toml")
 STORES = {"postgresql", "mongodb", "redis", "application_data", "configuration", "lake"}
 RELEASES_ON_WHEELS = ("7ade208", "647879d")  # later ones run the servers of conda-forge
 MAGIC = b"TIERBK1"  # the first bytes of every encrypted object
@@ -45,23 +42,6 @@ class Upgrade:
     directory: Path
     live: dict[str, Any]
     look: dict[str, Any]
-
-
-def check_out(commit: str, *, with_benchmarks: bool = False) -> Path:
-    """Extract a release into a fixed directory, so that its compiled kernels are reused by later runs."""
-    place = PROJECT / "build" / ("bench" if with_benchmarks else "upgrade") / commit
-    paths = (*CODE, "tests") if with_benchmarks else CODE
-    if not place.exists():
-        done = subprocess.run(["git", "archive", commit, *paths], cwd=PROJECT, capture_output=True, check=False)
-        if done.returncode != 0:
-            why = done.stderr.decode().strip()
-            pytest.fail(f"needs commit {commit}: clone fully, or run `git fetch --unshallow`. Git reports: {why}")
-        place.parent.mkdir(parents=True, exist_ok=True)
-        unfinished = Path(tempfile.mkdtemp(dir=place.parent))
-        with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
-            archive.extractall(unfinished, filter="data")
-        unfinished.rename(place)
-    return place
 
 
 @pytest.mark.parametrize("release", RELEASES)

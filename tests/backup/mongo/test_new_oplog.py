@@ -5,11 +5,12 @@ from __future__ import annotations
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import pytest
 from pydantic import SecretStr
 
+from tests.backup.mongo.orders import MONGODB, ORDERS, copy, now, write, write_archived
 from tests.faults.recovery.mongo_pitr import Archiver
 from tests.support.setups.flow_runs import environment
 from tests.support.wait import wait_until
@@ -23,7 +24,7 @@ from tiering.backup.mongo.take import backup
 from tiering.backup.retention import retain
 from tiering.backup.vault.opening import vault_of
 from tiering.embedded import Stack
-from tiering.model.backup import BackupKind, BackupState, BackupStrategy, StoreName, StoreStrategy
+from tiering.model.backup import BackupKind, BackupState, BackupStrategy, StoreStrategy
 from tiering.recovery.plan.drill import choose_points
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
@@ -31,33 +32,6 @@ from tiering.stores.mongo.server.dump import clear
 from tiering.stores.mongo.server.entries import OplogPosition
 
 pytestmark = pytest.mark.slow
-
-MONGODB, ORDERS = StoreName.MONGODB, "trading.orders"
-
-
-def now():
-    return datetime.now(UTC)
-
-
-def write(url, identity):
-    """Insert a document; return the position and the time of its oplog entry."""
-    with MongoServer(url) as server:
-        server.collection(ORDERS).insert_one({"_id": identity})
-        entry = server.oplog().find_one({"ns": ORDERS, "o._id": identity}, sort=[("$natural", -1)])
-    return OplogPosition(entry["ts"].time, entry["ts"].inc), entry["wall"].as_datetime().replace(tzinfo=UTC)
-
-
-def write_archived(catalogue, url, identity):
-    position, wall = write(url, identity)
-    wait_until(lambda: any(OplogPosition.parse(span.ends) > position for span in catalogue.logs(MONGODB, "main")))
-    return position, wall
-
-
-def copy(old_url, new_url, namespaces):
-    with MongoServer(old_url) as old, MongoServer(new_url) as new:
-        for namespace in namespaces:
-            new.collection(namespace).drop()
-            new.collection(namespace).insert_many(old.collection(namespace).find())
 
 
 def assert_restorable_but_for_the_gap(catalogue, into, before, lost):

@@ -13,7 +13,7 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 
 from tests.backup.mongo.changes import contents
-from tests.cli.test_commands import environment
+from tests.support.commands import environment
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tiering import errors
 from tiering.backup import api

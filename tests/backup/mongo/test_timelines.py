@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.backup.mongo.test_new_oplog import ORDERS, now, write, write_archived
-from tests.backup.mongo.test_new_oplog import copy as copy_collections
+from tests.backup.mongo.orders import ORDERS, now, write, write_archived
+from tests.backup.mongo.orders import copy as copy_collections
 from tests.faults.recovery.mongo_pitr import Archiver
 from tests.support.wait import wait_until
 from tiering import errors

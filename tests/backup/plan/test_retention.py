@@ -27,35 +27,15 @@ from tests.backup.plan.histories import (
     log_range,
     make_history,
     number,
-    position_text,
     restorable,
     startable,
 )  # fmt: skip
-from tiering.backup.plan.retention import PROVEN_MIN, RetentionPlan, plan_retention
+from tests.backup.plan.retention_checks import check_moments, kept_of, plan_of, promised
+from tiering.backup.plan.retention import PROVEN_MIN, RetentionPlan
 from tiering.model.backup import BackupState, CatalogueEntry, LogRange, StoreStrategy
 
 SAMPLE = 300
 SEED = 20261123
-
-
-def plan_of(
-    history: History, entries: Sequence[CatalogueEntry] | None = None, logs: Sequence[LogRange] | None = None
-) -> RetentionPlan:
-    entries, logs = history.entries if entries is None else entries, history.logs if logs is None else logs
-    forks = {key: position_text(history.strategy.store, fork) for key, fork in history.forks.items()}
-    return plan_retention(history.strategy, "main", entries, logs, history.now, forks)
-
-
-def kept_of(plan: RetentionPlan) -> tuple[list[CatalogueEntry], list[LogRange]]:
-    return [one.entry for one in plan.backups if one.is_kept], [one.log for one in plan.logs if one.is_kept]
-
-
-def promised(history: History) -> set[int]:
-    """Return the hours inside the PITR window. An idle server stays at its last position until now."""
-    if history.strategy.log_window is None:
-        return set()
-    opens = history.now - history.strategy.log_window
-    return {one.hour for one in history.moments if at_hour(one.hour + 1.5) > opens}
 
 
 def check(history: History) -> Counter[str]:
@@ -78,14 +58,6 @@ def check(history: History) -> Counter[str]:
     assert not again.removed
     assert not again.removed_logs
     return seen
-
-
-def check_moments(history: History, entries: Sequence[CatalogueEntry], logs: Sequence[LogRange]) -> int:
-    hours = promised(history)
-    had, have = (restorable(history, *one) for one in ((history.entries, history.logs), (entries, logs)))
-    for before, after in zip(had, have, strict=True):
-        assert not (before & hours) - after, "recovery targets were lost"
-    return len(had[0] & hours)
 
 
 def check_kept_backups(

@@ -4,53 +4,32 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.backup.plan.entries import NOON, entry, lsn
 from tests.support.growth import calls
 from tiering.backup.plan import wal as recovery
 from tiering.backup.plan.wal import END, RecoveryTarget, TargetKind, WalRange, merge_spans, parse_target
 from tiering.errors import NotFound, PermanentError
 from tiering.model.backup import (
-    HAS_ALL_BLOCKS,
-    Backup,
-    BackupKind,
     BackupState,
-    CatalogueEntry,
     LogRange,
     StoredObject,
     StoreName,
     lsn_number,
 )
 
-NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
 SEGMENT = 16
 STRETCHES = st.lists(st.tuples(st.integers(0, 60), st.integers(1, 12)), max_size=12)
-
-
-def lsn(position: int) -> str:
-    return f"{position >> 32:X}/{position & 0xFFFFFFFF:X}"
 
 
 def piece(begins: int, ends: int, timeline: int = 1, incarnation: str = "7") -> LogRange:
     stored = StoredObject(f"{timeline}/{begins}-{ends}", ends - begins, ends - begins, "")
     return LogRange(StoreName.POSTGRESQL, "main", incarnation, timeline, lsn(begins), lsn(ends), stored, NOON)
-
-
-def entry(
-    name: str, begins: int, ends: int, *, parent: str | None = None, timeline: int = 1,
-    state: BackupState = BackupState.PROVEN, hours: int = 0, incarnation: str = "7", whole: bool = True,
-) -> CatalogueEntry:  # fmt: skip
-    kind = BackupKind.INCREMENTAL if parent else BackupKind.FULL
-    ended = NOON + timedelta(hours=hours)
-    facts = {"timeline": timeline, "server_ended_at": ended.isoformat(), HAS_ALL_BLOCKS: whole}
-    found = Backup(
-        name, StoreName.POSTGRESQL, "main", kind, parent, incarnation, ended, ended, lsn(begins), lsn(ends), (), facts
-    )  # fmt: skip
-    return CatalogueEntry(found, state)
 
 
 def held(pieces: Sequence[LogRange], timeline: int = 1) -> set[int]:

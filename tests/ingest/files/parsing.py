@@ -29,6 +29,7 @@ TARGET = LoadTarget(
     ),
     load_suite(dataset()).expectations,
 )
+HEADER = "symbol,market,timeframe,ts,open,high,low,close,volume,amount,source\n"
 
 
 def prepared(path: Path, *options: str, zone: str = "", notation: Notation | None = None, **more: Any) -> Any:

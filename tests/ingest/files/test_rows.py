@@ -12,6 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 from pydantic import SecretStr
 
+from tests.ingest.files.parsing import HEADER
 from tests.support.servers.older_postgres import older_postgres
 from tests.support.setups.table_dataset import World, days_ago, open_world
 from tiering import errors
@@ -20,7 +21,6 @@ from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation
 from tiering.settings import Settings
 
-HEADER = "symbol,market,timeframe,ts,open,high,low,close,volume,amount,source\n"
 GOOD = "A,US,1d,2024-06-19T00:00:00Z,0.12345678,1.1,0.1,1,5,9999999999999999.99,file\n"
 
 

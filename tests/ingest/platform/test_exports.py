@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from bson import ObjectId, json_util
 
-from tests.cli.test_commands import environment
+from tests.support.commands import environment
 from tests.support.setups.adoption import Adoption, assert_migrated, quiet
 from tests.support.setups.platform_database import PASSWORD
 from tiering.cli.commands import run

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
-from tests.cli.test_commands import environment
+from tests.support.commands import environment
 from tests.support.setups.adoption import Adoption, assert_migrated, quiet
 from tests.support.setups.platform_database import AGGREGATED, EARLY, HOURS, LATE, identity
 from tests.support.wait import wait_until

@@ -9,11 +9,11 @@ import sys
 
 import pytest
 
-from tests.cli.test_commands import environment
-from tests.ingest.platform.test_samples import source as source
+from tests.ingest.platform.sample_database import source as source
+from tests.support.commands import environment
 from tests.support.move_units import cool
 from tests.support.setups.platform_database import LATE, PlatformDatabase, identity
-from tests.upgrade.test_state import check_out
+from tests.upgrade.releases import check_out
 from tiering.cli.commands import run
 from tiering.context import opened
 from tiering.query.api import query

@@ -11,8 +11,8 @@ import pytest
 from bson import Binary, Decimal128, Int64, MinKey, Regex
 from pydantic import SecretStr
 
-from tests.cli.test_commands import environment
 from tests.originals.contents import contents
+from tests.support.commands import environment
 from tests.support.move_units import NOW, cool
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.setups.adoption import quiet

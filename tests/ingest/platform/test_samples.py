@@ -5,13 +5,11 @@ from __future__ import annotations
 import json
 from contextlib import closing
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 from bson import ObjectId
-from pymongo import MongoClient
 
-from tests.cli.test_commands import environment
+from tests.ingest.platform.sample_database import SAMPLES, source
 from tests.support.setups.access_client import EASY
 from tests.support.setups.platform_database import HOURS
 from tests.support.setups.table_dataset import POLICIES
@@ -19,30 +17,13 @@ from tiering.access import open_sync_access
 from tiering.cli.commands import run
 from tiering.context import opened
 from tiering.ingest.platform.checks import check
-from tiering.ingest.platform.plan.values import parse_export_times
-from tiering.ingest.platform.stores.mongo import HOME, platform_of
+from tiering.ingest.platform.stores.mongo import platform_of
 from tiering.query.api import query
 from tiering.stores.postgres.connection import execute
 
-SAMPLES = sorted((Path(__file__).parent / "samples").glob("*.json"))
+__all__ = ["source"]
+
 BEGIN, END = datetime(2024, 1, 1, tzinfo=UTC), datetime(2027, 1, 1, tzinfo=UTC)
-
-
-@pytest.fixture
-def source(stack, fresh_settings, monkeypatch, tmp_path):
-    """A platform's database with the samples' documents, and its `.env` file."""
-    for name, value in environment(fresh_settings).items():
-        monkeypatch.setenv(name, value)
-    url, file = fresh_settings.hot_mongo_url.get_secret_value(), tmp_path / "platform.env"
-    file.write_text(f"MONGODB_CONNECTION_STRING={url}\n")
-    with closing(MongoClient(url)) as client:
-        client.drop_database(HOME)
-        for sample in SAMPLES:
-            for name, documents in json.loads(sample.read_text())["data"].items():
-                parsed = [parse_export_times(name, one) | {"_id": ObjectId(one["_id"])} for one in documents]
-                client[HOME][name].insert_many(parsed)
-        yield client[HOME], str(file)
-        client.drop_database(HOME)
 
 
 def rows(select):

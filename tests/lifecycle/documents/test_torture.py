@@ -18,10 +18,10 @@ from pyiceberg.expressions import EqualTo
 from pymongo.collection import Collection
 
 from tests.query.predicates import canonical
-from tests.stores.test_lake import outside_catalog
 from tests.support.bson_torture import KEPT, RAW_ONLY, STORED, document, element, int32, int64, string, torture
 from tests.support.seeds import choose_seed
 from tests.support.setups.document_dataset import ANCHOR, DocumentWorld, open_documents
+from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import days_ago
 from tiering.lifecycle.documents.collections import raw_of
 from tiering.model import Field, Kind, State, Tier, Transition

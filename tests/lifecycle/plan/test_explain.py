@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.lifecycle.plan.test_moves import BARS, apply, plan_one
+from tests.lifecycle.plan.planning import BARS, apply, plan_one
 from tests.policy.strategies import ledgers, recent_instants
 from tests.support.builders import NOW, dataset, policy, residence, unit
 from tiering.lifecycle.plan.moves import plan_moves

@@ -7,24 +7,13 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.lifecycle.rows.test_moves import require_positive
+from tests.lifecycle.rows.failures import TRIGGER, interrupt, require_positive
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import FAMILY
 from tests.support.wait import wait_until
 from tiering.stores.postgres.rows.obstacles import SKIP_TRIGGER
 
 slow = pytest.mark.slow
-TRIGGER = """CREATE OR REPLACE FUNCTION {0}() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {2}; END $$;
-             CREATE OR REPLACE TRIGGER {0} {1} EXECUTE FUNCTION {0}()"""
-
-
-def interrupt(shop, table, at_id):
-    """Leave a seal half done: the batch that has this row fails."""
-    when = f"BEFORE DELETE ON {table} FOR EACH ROW WHEN (OLD.id = {at_id} AND current_setting('tiering.moving') = 'on')"
-    shop.own(TRIGGER.format("stop", when, "RAISE 'stopped'"))
-    assert "stopped" in shop.run(table).err
-    shop.own(f"DROP TRIGGER stop ON {table}")
-    assert 0 < shop.count(f"hot.{table}_sealed") < at_id
 
 
 @contextmanager

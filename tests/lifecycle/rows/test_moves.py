@@ -2,17 +2,13 @@
 
 import pytest
 
+from tests.lifecycle.rows.failures import require_positive
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import FAMILY, write_suite
+from tests.support.setups.shop import FAMILY
 
 DEFINITIONS = """SELECT c.oid, relfilenode, relnatts, relchecks, relreplident, relacl::text,
                         ARRAY(SELECT xmin::text FROM pg_trigger WHERE tgrelid = c.oid ORDER BY oid)
                  FROM pg_class c WHERE relnamespace = '"Shop"'::regnamespace ORDER BY 1"""
-
-
-def require_positive(shop, dataset, column):
-    write_suite(shop.directory / "deployments" / "own.json", column)
-    shop.add_key(dataset, "suite: own.json")
 
 
 def test_a_family_goes_to_the_lake_beside_an_open_writer_and_without_ddl(any_shop):

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.lifecycle.rows.test_faults import interrupt
+from tests.lifecycle.rows.failures import interrupt
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import FAMILY, Shop
 from tests.support.wait import wait_until

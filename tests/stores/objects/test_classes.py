@@ -7,7 +7,6 @@ import hashlib
 import io
 import pickle
 import threading
-import uuid
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import pytest
 from pydantic import SecretStr
 
+from tests.stores.objects.buckets import made, on_seaweed, write
 from tests.stores.objects.contract_objects import ObjectStoreContract, fetched, put
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tiering import errors
@@ -34,16 +34,6 @@ def moto() -> Iterator[Moto]:
 
 def on_moto(moto: Moto) -> S3Objects:
     return S3Objects(moto.url, "none", SecretStr(ACCESS_KEY), SecretStr(SECRET_KEY))
-
-
-def on_seaweed(settings: Settings) -> S3Objects:
-    return S3Objects(settings.s3_url, "none", settings.s3_access_key, settings.s3_secret_key, settings.s3_region)
-
-
-def made(server: S3Objects, *, versioned: bool = False, lockable: bool = False) -> S3Objects:
-    bucket = dataclasses.replace(server, bucket=f"classes-{uuid.uuid4().hex[:8]}")
-    bucket.ensure_bucket(versioned=versioned, lockable=lockable)
-    return bucket
 
 
 @pytest.fixture(params=["seaweed", "moto"])
@@ -67,12 +57,6 @@ class TestVersionedS3(ObjectStoreContract):
     @pytest.fixture
     def store(self, versioned_bucket: S3Objects) -> S3Objects:
         return versioned_bucket
-
-
-def write(store: S3Objects, key: str, data: bytes, **options: object) -> str:
-    """Overwrite an object, as an application would."""
-    answer = store._client.put_object(Bucket=store.bucket, Key=key, Body=data, **options)
-    return str(answer.get("VersionId", ""))
 
 
 def test_unreachable_server_error_is_mapped() -> None:

@@ -11,10 +11,9 @@ import psycopg2
 import pytest
 from psycopg2.extensions import parse_dsn
 
-from tests.recovery.test_timelines import clone
 from tests.support.people import contents
 from tests.support.servers.faulty_proxy import FaultyProxy
-from tests.support.setups.archived import ROOT, archived
+from tests.support.setups.archived import ROOT, archived, clone
 from tests.support.setups.installation import Installation
 from tests.support.undone import in_postgres
 from tiering.embedded import Stack

@@ -117,3 +117,7 @@ def one_redis(*options: str | Path, program: str = "") -> Iterator[OneRedis]:
             yield redis
         finally:
             redis.kill()
+
+
+def configuration(user: str, **settings: Any) -> dict[str, Any]:
+    return {"user_id": user, "settings": settings, "updated_at": datetime.now(UTC)}

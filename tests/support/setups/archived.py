@@ -133,3 +133,18 @@ def _is_primary(url):
             return cursor.fetchone()[0]
     except psycopg2.OperationalError:
         return False
+
+
+def set_key(site, keys):
+    file = site.directory / ".env"
+    file.write_text(re.sub("(?m)^TIERING_BACKUP_KEY=.*", f"TIERING_BACKUP_KEY={keys}", file.read_text()))
+
+
+def clone(site, name, *options):
+    data = site.directory / name / "data"
+    data.parent.mkdir(mode=0o711)
+    url = site.setting("hot_pg_url")
+    subprocess.run(
+        [site.stack.postgres.bin / "pg_basebackup", "-d", url, "-c", "fast", "-D", data, *options], check=True
+    )
+    return data

@@ -6,7 +6,7 @@ import shutil
 import threading
 from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -175,3 +175,11 @@ def open_world(directory: Path, objects: ObjectStore) -> Iterator[PgWorld]:
 def lsn(entry: Entry) -> int:
     """Return the server's LSN after the transaction was acknowledged."""
     return lsn_number(entry.flushed)
+
+
+def query(url: str, statement: str) -> list[tuple[object, ...]]:
+    with closing(psycopg2.connect(url)) as connection:
+        connection.autocommit = True
+        with connection.cursor() as cursor:
+            cursor.execute(statement)
+            return list(cursor.fetchall()) if cursor.description else []
