@@ -20,7 +20,7 @@ import asyncpg
 import msgpack
 import redis.asyncio
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row, higher, lower
 from tests.support.setups.access_client import EASY, OneRedis, bar, one_redis, until_values_are_taken
 from tests.support.setups.table_dataset import POLICIES, open_world
@@ -46,14 +46,14 @@ Call = Callable[[int], Awaitable[Any]]
 
 
 @dataclass(frozen=True)
-class Bare:
+class BareDrivers:
     """The bare drivers."""
 
     redis: redis.asyncio.Redis
     pool: asyncpg.Pool[Any]
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Measure everything in one run on servers of its own."""
     settings = ground.create(DATABASE)
     slices = ground.size(3, 7)
@@ -68,7 +68,7 @@ def run(ground: Ground) -> Iterator[Row]:
 
 
 @asynccontextmanager
-async def opened(settings: Settings, server: OneRedis) -> AsyncIterator[tuple[Access, Bare]]:
+async def opened(settings: Settings, server: OneRedis) -> AsyncIterator[tuple[Access, BareDrivers]]:
     """Open our client and the bare drivers."""
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     bare_redis = redis.asyncio.Redis.from_url(server.url.get_secret_value())
@@ -82,11 +82,11 @@ async def opened(settings: Settings, server: OneRedis) -> AsyncIterator[tuple[Ac
                ON CONFLICT DO NOTHING"""
         )
         await pool.execute("VACUUM ANALYZE hot.user_configurations")
-        yield access, Bare(bare_redis, pool)
+        yield access, BareDrivers(bare_redis, pool)
         await bare_redis.aclose()
 
 
-async def _measure(ground: Ground, settings: Settings, server: OneRedis, slices: int) -> list[Row]:
+async def _measure(ground: BenchmarkContext, settings: Settings, server: OneRedis, slices: int) -> list[Row]:
     found: list[Row] = []
     async with opened(settings, server) as (access, bare):
         await until_values_are_taken(access)  # else the hits of its first seconds are misses
@@ -121,7 +121,7 @@ async def _rate(call: Call, at_once: int, each: int) -> float:
     return at_once * each / (time.perf_counter() - began)
 
 
-async def _hits(access: Access, bare: Bare, slices: int) -> list[Row]:
+async def _hits(access: Access, bare: BareDrivers, slices: int) -> list[Row]:
     """A quote of eleven fields, under 500 keys, read by both with the same codec."""
     value = bar("600519", 1)
 
@@ -156,7 +156,7 @@ async def _hits(access: Access, bare: Bare, slices: int) -> list[Row]:
     ]
 
 
-async def _misses(access: Access, bare: Bare, slices: int) -> list[Row]:
+async def _misses(access: Access, bare: BareDrivers, slices: int) -> list[Row]:
     """A row of 100,000 by its key: cache, database, cache."""
     fresh = itertools.count()
     query = "SELECT settings FROM hot.user_configurations WHERE user_id = $1"
@@ -180,7 +180,7 @@ async def _misses(access: Access, bare: Bare, slices: int) -> list[Row]:
     return [lower("access.miss_p50", "us", pairs, "GET, asyncpg pool, SET by hand", 1.15, note)]
 
 
-async def _stampede(access: Access, _: Bare, __: int) -> list[Row]:
+async def _stampede(access: Access, _: BareDrivers, __: int) -> list[Row]:
     """Ten thousand concurrent reads of one missing key."""
     asked = []
 
@@ -197,7 +197,7 @@ async def _stampede(access: Access, _: Bare, __: int) -> list[Row]:
     return [Row("access.stampede_queries", "queries", queries, 1.0, "one", queries, 1.0, queries == 1, note)]
 
 
-async def _through(access: Access, bare: Bare, slices: int) -> list[Row]:
+async def _through(access: Access, bare: BareDrivers, slices: int) -> list[Row]:
     """A row by its key, and its cache entry."""
     numbers = itertools.count()
     statement = """INSERT INTO hot.user_configurations (user_id, settings, updated_at) VALUES ($1, $2, $3)
@@ -227,7 +227,7 @@ async def _through(access: Access, bare: Bare, slices: int) -> list[Row]:
     return [lower("access.write_through_p50", "us", pairs, "upsert, SET by hand", 1.15, note)]
 
 
-async def _behind(access: Access, bare: Bare, slices: int) -> list[Row]:
+async def _behind(access: Access, bare: BareDrivers, slices: int) -> list[Row]:
     """Bars until they are in the database: row by row, by COPY, and through the journal."""
     batch = itertools.count()
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from psycopg2 import sql
 from pydantic import SecretStr
 
-from benchmarks.ground import Ground, libpq_environment
+from benchmarks.ground import BenchmarkContext, libpq_environment
 from benchmarks.rows import Group, Row, alternate, lower
 from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
@@ -43,11 +43,11 @@ CHURN = 0.02
 BLOCK_BYTES = 8192
 
 
-def backups(ground: Ground) -> Iterator[Row]:
+def backups(ground: BenchmarkContext) -> Iterator[Row]:
     """Take full backups with the three programs, and an incremental backup after a known amount of change."""
     scale = max(3, ground.rows // ROWS_PER_SCALE)
     ground.create(NAME)
-    place = Place(ground)
+    place = BackupTools(ground)
     place.pgbench("-i", "-q", "-s", str(scale))
     ground.admin("VACUUM (FREEZE)", NAME)
     with place.streaming():
@@ -63,10 +63,10 @@ def backups(ground: Ground) -> Iterator[Row]:
     ground.drop(NAME)
 
 
-class Place:
+class BackupTools:
     """The server, the bucket and the three programs."""
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: BenchmarkContext) -> None:
         self._ground = ground
         stack = ground.stack
         self._url = SecretStr(stack.postgres.url(NAME))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row, at_most
 from tests.support.setups.drill import open_drill_world
 from tiering.embedded import Stack
@@ -19,7 +19,7 @@ SYMBOLS, DAYS = 20, 4
 """As the demo has them."""
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Drill on a stack of its own, since a drill needs every store."""
     ground.say(f"a tier-1 drill on {SYMBOLS} symbols, {DAYS} days per age range")
     scale = SeedScale(symbols=SYMBOLS, days=DAYS, seed=20)

@@ -11,12 +11,12 @@ from datetime import timedelta
 from pathlib import Path
 from statistics import median
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row, alternate, at_most
 from tests.gateway.shapes import create_indexes, symbol_of
 from tests.support.move_units import cool
 from tests.support.servers.standalone_mongo import standalone_mongo
-from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, World, serve
+from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, GatewayWithTwin, serve
 from tests.support.wait import wait_until
 from tiering.embedded.ports import is_port_open
 
@@ -31,11 +31,11 @@ HOT_READS: dict[str, Call] = {
 }
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Fill a standalone server, trim it with the shipped policy, and move the originals to the lake."""
     shares = ground.size(20, 500)
     (home := ground.directory / "platform").mkdir()
-    with standalone_mongo(home) as url, World(ground.create("gateway"), url, ground.directory) as world:
+    with standalone_mongo(home) as url, GatewayWithTwin(ground.create("gateway"), url, ground.directory) as world:
         world.server.admin.command("setParameter", wiredTigerEngineRuntimeConfig="cache_size=2G")
         total = _fill(world.direct, shares, random.Random(ground.seed))
         gateway = multiprocessing.get_context("spawn").Process(target=serve, args=(None, world.settings))

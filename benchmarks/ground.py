@@ -43,7 +43,7 @@ OLD = bars.day("2020-01-02")
 
 
 @dataclass(frozen=True)
-class Ground:
+class BenchmarkContext:
     """Where to measure and how much.
 
     Attributes:

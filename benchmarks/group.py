@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from dataclasses import asdict
 from pathlib import Path
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from tiering.embedded import Stack
 
 
@@ -36,7 +36,9 @@ def main() -> None:
         directory.chmod(0o711)  # under root, PostgreSQL runs as nobody
         stack = Stack(directory / "stack", services=group.services)
         with stack if group.services else nullcontext():
-            for measured in group.run(Ground(stack, directory, arguments.rows, arguments.seed, arguments.full, say)):
+            for measured in group.run(
+                BenchmarkContext(stack, directory, arguments.rows, arguments.seed, arguments.full, say)
+            ):
                 row = measured if arguments.full or measured.name not in group.full_only else measured.without_verdict()
                 verdict = "" if row.bar is None else (" ok" if row.ok else " MISSED")
                 ratio = "" if row.ratio is None else f", ratio {row.ratio:.3g}"

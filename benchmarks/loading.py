@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from pymongo import MongoClient
 
-from benchmarks.ground import Ground, as_values
+from benchmarks.ground import BenchmarkContext, as_values
 from benchmarks.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from benchmarks.world import YEAR, opened
 from tests.support.setups.platform_database import HOURS, identity
@@ -45,7 +45,7 @@ A_DAY = {
 }  # fmt: skip
 
 
-def measure_csv(ground: Ground) -> Iterator[Row]:
+def measure_csv(ground: BenchmarkContext) -> Iterator[Row]:
     """Load one file by turns, into the same table, empty each time."""
     count = CSV_ROWS // ground.size(SMALLER, 1)
     file = ground.directory / "bars.csv"
@@ -72,7 +72,7 @@ def measure_csv(ground: Ground) -> Iterator[Row]:
     ground.drop("load_csv")
 
 
-def measure_adopt(ground: Ground) -> Iterator[Row]:
+def measure_adopt(ground: BenchmarkContext) -> Iterator[Row]:
     """Copy a platform's year, compare all of it, and move what is due."""
     times = ground.size(SMALLER, 1)
     settings = ground.create("load_adopt")
@@ -97,7 +97,7 @@ def measure_adopt(ground: Ground) -> Iterator[Row]:
     ground.drop("load_adopt")
 
 
-def _servers(ground: Ground, *names: str) -> list[int]:
+def _servers(ground: BenchmarkContext, *names: str) -> list[int]:
     processes = ground.stack.state.processes()
     return [processes[name].pid for name in names]
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import tiering.embedded.regions.relay as relay
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row
 from tiering.regions.mirror import BucketMirror, BucketPair
 from tiering.stores.objects.s3 import S3Objects
@@ -29,7 +29,7 @@ DAY = timedelta(days=1)
 
 
 @contextmanager
-def far(ground: Ground, url: str) -> Iterator[str]:
+def far(ground: BenchmarkContext, url: str) -> Iterator[str]:
     """Proxy a server with 40 ms of latency each way."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
@@ -50,7 +50,7 @@ def put(objects: S3Objects, key: str) -> None:
 
 
 @contextmanager
-def running(mirror: BucketMirror, ground: Ground) -> Iterator[None]:
+def running(mirror: BucketMirror, ground: BenchmarkContext) -> Iterator[None]:
     """Let a mirror follow while the body runs, however that ends."""
     stop = threading.Event()
     worker = threading.Thread(target=mirror.run, args=(stop, ground.say))
@@ -62,7 +62,7 @@ def running(mirror: BucketMirror, ground: Ground) -> Iterator[None]:
         worker.join()
 
 
-def measure(ground: Ground) -> Iterator[Row]:
+def measure(ground: BenchmarkContext) -> Iterator[Row]:
     """Write ten objects a second and time their arrival; then delete one copy and corrupt another."""
     settings, count = ground.stack.settings(), ground.size(30, 300)
     source = S3Objects(settings.s3_url, "bench-home", settings.s3_access_key, settings.s3_secret_key)

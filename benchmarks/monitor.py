@@ -12,7 +12,7 @@ from statistics import median
 import psutil
 from pydantic import SecretStr
 
-from benchmarks.ground import Ground, lay_out
+from benchmarks.ground import BenchmarkContext, lay_out
 from benchmarks.rows import WITH_MONGO, Group, Row, at_most
 from benchmarks.world import DAY, opened
 from tests.monitor import decade
@@ -35,7 +35,7 @@ LOOK_MS_MAX, PAGE_MS_MAX = 25.0, 50.0
 OVERVIEW_SECONDS_MAX, OVERVIEWS = 0.3, 10
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Poll a hundred times, fill a day's history with the results, and render the page."""
     with Stack(ground.directory / "watched", services={"redis"}) as redis:
         settings = ground.create("watched").model_copy(update={"redis_url": SecretStr(redis.redis.url)})
@@ -65,7 +65,7 @@ def run(ground: Ground) -> Iterator[Row]:
     yield at_most("monitor.page_cpu_ms", "ms", median(took), PAGE_MS_MAX, note, None, "")
 
 
-def run_overview(ground: Ground) -> Iterator[Row]:
+def run_overview(ground: BenchmarkContext) -> Iterator[Row]:
     """Serve the overview with nothing cached: each request reads the stores, the ledger and the backups again."""
     now = datetime.now(UTC)
     strategy = {

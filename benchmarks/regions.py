@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from statistics import median
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row, at_most
-from tests.faults.regions.pair import Documents, Keys, Pair, Rows, Writer, open_pair
+from tests.faults.regions.pair import AlternatingRegions, Documents, Keys, Rows, Writer, open_pair
 from tests.faults.regions.switches import switch_once
 from tests.support.setups.two_regions import POLICY
 from tiering.embedded.stack import SERVICES
@@ -23,7 +23,7 @@ FAILOVER_MAX, WAY_BACK_MAX = 15.0, 10.0
 LOOK_SECONDS = 0.05
 
 
-def measure(ground: Ground) -> Iterator[Row]:
+def measure(ground: BenchmarkContext) -> Iterator[Row]:
     with open_pair() as pair:
         writers = [Writer(store(pair.stacks[pair.leader]), 0.02) for store in (Rows, Documents, Keys)]
         for (store, bar), lags in zip(LAGS_MAX.items(), _lags(pair, writers, ground.size(100, 1000)), strict=True):
@@ -50,7 +50,7 @@ def measure(ground: Ground) -> Iterator[Row]:
         )
 
 
-def _lags(pair: Pair, writers: list[Writer], writes: int) -> list[list[float]]:
+def _lags(pair: AlternatingRegions, writers: list[Writer], writes: int) -> list[list[float]]:
     """Read what applications write to PostgreSQL and MongoDB; of Redis a stream, which a region tells."""
     copy = pair.stacks[pair.follower]
     with (

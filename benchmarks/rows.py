@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import TypeVar
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 
 Result = TypeVar("Result")
 WITH_MONGO = ("postgres", "s3", "mongo")
@@ -48,11 +48,11 @@ class Group:
 
     Attributes:
         full_only: the rows whose targets are evaluated only at full size.
-        services: the servers of `Ground.stack` that it needs.
+        services: the servers of `BenchmarkContext.stack` that it needs.
     """
 
     names: tuple[str, ...]
-    run: Callable[[Ground], Iterator[Row]]
+    run: Callable[[BenchmarkContext], Iterator[Row]]
     full_only: tuple[str, ...] = ()
     services: tuple[str, ...] = ("postgres", "s3")
 

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 from pydantic import SecretStr
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row
 from tests.support.setups.table_dataset import POLICIES, open_world
 from tiering import errors
@@ -26,7 +26,7 @@ USERS, WRITERS, NODES, BAR = 30_000, 3, (6, 3), 30.0
 AT_ONCE = 500
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Measure on a cluster of its own."""
     settings = ground.create(DATABASE)
     with Stack(ground.directory / "scaled", services={"redis"}) as cluster, open_world(settings):

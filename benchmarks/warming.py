@@ -14,9 +14,9 @@ from statistics import median
 
 import numpy as np
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row
-from tests.access.desk import Desk
+from tests.access.desk import SimulatedTraders
 from tests.access.replay import Belady, Future, Lru, Slot, foresee, foreseen, replay
 from tiering.access.preload.fit import fit
 from tiering.access.preload.keys import SlotTtls, symbol_of
@@ -55,7 +55,7 @@ class Played:
 
 def play(seed: int, entries: int, **desk_options: int) -> Played:
     """Make a desk, train on its first weeks, and replay its last days."""
-    desk = Desk(seed, **desk_options)  # type: ignore[arg-type]
+    desk = SimulatedTraders(seed, **desk_options)  # type: ignore[arg-type]
     days = list(desk.days(FIRST, DAYS))
     first = [number for number, day in enumerate(days) if day.is_open][-HELD_OUT]
     names = desk.habits
@@ -95,7 +95,7 @@ def _spread(loads: int, weights: Mapping[Slot, float]) -> dict[Slot, int]:
     return {slot: round(loads * weight / whole) for slot, weight in weights.items()}
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Play as many desks as there are repeats; report medians, and by how many points of hit ratio we are better."""
     played, entries = [], ground.size(SMALL_ENTRIES, ENTRIES)
     for seed in range(1, ground.repeats + 1):  # docs/guides/preloading.md quotes these

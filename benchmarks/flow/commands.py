@@ -13,7 +13,7 @@ from statistics import median
 
 from pydantic import SecretStr
 
-from benchmarks.ground import Ground, as_values
+from benchmarks.ground import BenchmarkContext, as_values
 from benchmarks.rows import WITH_MONGO, Group, Row, alternate, at_most
 from benchmarks.world import PROJECT
 
@@ -25,7 +25,7 @@ ALL = f"import tiering.lifecycle.api, tiering.stores.lake.tables; {COMMAND}"
 """The modules that move data, which a command would import if imports were not deferred."""
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Install empty datasets and plan them, as the command does and with the unneeded modules imported."""
     url = SecretStr(ground.stack.mongo.url(DATABASE))
     own = {"hot_mongo_url": url, "warm_mongo_url": url, "files_bucket": "commands-files"}

@@ -19,15 +19,17 @@ from tiering.embedded.processes import find_descendants, stop
 from tiering.embedded.progress import measure_work
 
 if TYPE_CHECKING:
-    from benchmarks.flow.runs import Api
-    from benchmarks.ground import Ground
+    from benchmarks.flow.runs import PrefectApiClient
+    from benchmarks.ground import BenchmarkContext
     from tiering.embedded import Stack
 
 NAMES = ("flow.dry_run_cpu_s", "flow.idle_hour_cpu_s", "flow.resident_mb")
 DRY_RUN_SECONDS_MAX, IDLE_HOUR_SECONDS_MAX, RESIDENT_MB_MAX = 1.5, 60.0, 450.0
 
 
-def measure(ground: Ground, stack: Stack, api: Api, dry_run: Callable[[], object]) -> Iterator[Row]:
+def measure(
+    ground: BenchmarkContext, stack: Stack, api: PrefectApiClient, dry_run: Callable[[], object]
+) -> Iterator[Row]:
     """Measure the processes of a stack that has just been used, and finally a run without the fork server."""
     idle_seconds = ground.size(5, 90)
     ground.say(f"{idle_seconds} seconds without a run")
@@ -82,7 +84,7 @@ def _proportional_mb(pid: int) -> float:
     return next(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
 
 
-def _runs_of_an_hour(api: Api) -> int:
+def _runs_of_an_hour(api: PrefectApiClient) -> int:
     now = datetime.now(UTC)
     due = {"after_": now.isoformat(), "before_": (now + timedelta(hours=1)).isoformat()}
     scheduled = {"expected_start_time": due, "state": {"type": {"any_": ["SCHEDULED"]}}}

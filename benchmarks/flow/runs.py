@@ -15,7 +15,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.flow import resident
-from benchmarks.ground import OLD, Ground, fill, lay_out
+from benchmarks.ground import OLD, BenchmarkContext, fill, lay_out
 from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, at_most
 from benchmarks.world import DATASET, DAY, NOW, opened
@@ -39,14 +39,14 @@ FIRST_LINE = "after it was scheduled"
 
 
 @dataclass(frozen=True)
-class Api:
+class PrefectApiClient:
     """A client of the Prefect server's REST API."""
 
     url: str
     login: str
 
     @classmethod
-    def of(cls, stack: Stack) -> Api:
+    def of(cls, stack: Stack) -> PrefectApiClient:
         """The server of a stack that is up."""
         environment = bringup.client_environment(stack)
         return cls(environment["PREFECT_API_URL"], environment["PREFECT_API_AUTH_STRING"])
@@ -78,7 +78,7 @@ def install_history(stores: Stores, *, is_small: bool) -> None:
         demo_data.seed(stores, now)
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Bring everything up as `make up` does, in a project of its own, and run the real deployment."""
     project = ground.directory / "project"
     (project / "deployments").mkdir(parents=True)
@@ -98,8 +98,8 @@ def run(ground: Ground) -> Iterator[Row]:
         bringup.down(project / ".stack")
 
 
-def _measure(ground: Ground, stack: Stack) -> Iterator[Row]:
-    api = Api.of(stack)
+def _measure(ground: BenchmarkContext, stack: Stack) -> Iterator[Row]:
+    api = PrefectApiClient.of(stack)
     with opened(stack.settings(), DAY) as (stores, dataset):
         lay_out(stores, dataset)
         walk = bars.Walk(ground.seed)
@@ -126,7 +126,7 @@ def _measure(ground: Ground, stack: Stack) -> Iterator[Row]:
     yield from resident.measure(ground, stack, api, lambda: _submit(api, dry_run=True))
 
 
-def _expire_runs(ground: Ground, stack: Stack, api: Api) -> Row:
+def _expire_runs(ground: BenchmarkContext, stack: Stack, api: PrefectApiClient) -> Row:
     """Submit every `expire` deployment at once with nothing due, so that all of the time is overhead."""
     deployments = api.post("/deployments/filter", flows={"name": {"any_": ["expire"]}})
     pids = {name: stack.state.processes()[name].pid for name in (bringup.FORK_SERVER, bringup.SERVER, "postgres")}
@@ -151,7 +151,7 @@ def _expire_runs(ground: Ground, stack: Stack, api: Api) -> Row:
     return at_most("flow.expire_runs_s", "s", seconds, None, note, None, "")
 
 
-def _submit(api: Api, dry_run: bool) -> tuple[str, float]:
+def _submit(api: PrefectApiClient, dry_run: bool) -> tuple[str, float]:
     """Run the deployment to its end; return the run's id and the seconds to its first line."""
     deployment = api.get(f"/deployments/name/{DEPLOYMENT}")["id"]
     parameters = {"data_class": None, "dataset": DATASET, "at": NOW.isoformat(), "dry_run": dry_run}
@@ -163,18 +163,18 @@ def _submit(api: Api, dry_run: bool) -> tuple[str, float]:
     return run_id, (first - began).total_seconds()
 
 
-def _terminal(api: Api, run_id: str) -> Any:
+def _terminal(api: PrefectApiClient, run_id: str) -> Any:
     state = api.get(f"/flow_runs/{run_id}")["state"]
     return state if state["type"] in ("COMPLETED", "FAILED", "CRASHED", "CANCELLED") else None
 
 
-def _first_line(api: Api, run_id: str) -> datetime | None:
+def _first_line(api: PrefectApiClient, run_id: str) -> datetime | None:
     logs = api.post("/logs/filter", logs={"flow_run_id": {"any_": [run_id]}}, sort="TIMESTAMP_ASC")
     found = [log["timestamp"] for log in logs if FIRST_LINE in log["message"]]
     return datetime.fromisoformat(found[0].replace("Z", "+00:00")) if found else None
 
 
-def _task_seconds(api: Api, run_id: str) -> float | None:
+def _task_seconds(api: PrefectApiClient, run_id: str) -> float | None:
     """Seconds from each group's seal to the end of its commit, once all are recorded (events, so a little later)."""
     runs = api.post("/task_runs/filter", flow_runs={"id": {"any_": [run_id]}})
     ended = {run["name"]: run for run in runs if run["state_type"] == "COMPLETED"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import timedelta
 
-from benchmarks.ground import OLD, Ground, fill, lay_out
+from benchmarks.ground import OLD, BenchmarkContext, fill, lay_out
 from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, at_most
 from benchmarks.world import DATASET, DAY, NOW, opened
@@ -19,7 +19,7 @@ MINUTES = 20
 SECONDS_MAX = 0.2
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Move a few units, then many, by the flow itself, in a process that has all its imports."""
     settings, units = ground.create("small_units"), ground.size(10, 80)
     with opened(settings, DAY) as (stores, dataset):

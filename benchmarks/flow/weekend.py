@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from benchmarks.flow.runs import Api, install_history
-from benchmarks.ground import Ground
+from benchmarks.flow.runs import PrefectApiClient, install_history
+from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row, at_most
 from deployments.runtime import bringup
 from tests.support.wait import wait_until
@@ -43,7 +43,7 @@ WITHOUT_HEARTBEAT = "the vault has no baseline of the primary"
 """Why drills fail on this stack; no other failure is let pass."""
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Bring everything up with some history, take it down on Friday evening, and up again on Monday morning."""
     project = ground.directory / "weekend"
     (project / "deployments").mkdir(parents=True)
@@ -68,7 +68,7 @@ def run(ground: Ground) -> Iterator[Row]:
         assert planned, "no run was scheduled"
         began, instant = time.monotonic(), datetime.now(UTC)
         bringup.up(stack.directory, project, guarded=False)
-        api = Api.of(stack)
+        api = PrefectApiClient.of(stack)
         ground.say(f"up again, {planned} runs were planned")
         wait_until(lambda: not _waiting(api, instant), "all that was due to be done", WORK_SECONDS_MAX)
         minutes = (time.monotonic() - began) / 60
@@ -85,7 +85,7 @@ def run(ground: Ground) -> Iterator[Row]:
     yield at_most("flow.weekend_minutes", "min", minutes, MINUTES_MAX, note, None, "")
 
 
-def _due(api: Api, instant: datetime, *types: str) -> list[dict[str, Any]]:
+def _due(api: PrefectApiClient, instant: datetime, *types: str) -> list[dict[str, Any]]:
     """List runs that were due by then, all pages of them."""
     found: list[dict[str, Any]] = []
     wanted: dict[str, object] = {"expected_start_time": {"before_": instant.isoformat()}}
@@ -96,7 +96,7 @@ def _due(api: Api, instant: datetime, *types: str) -> list[dict[str, Any]]:
     return found
 
 
-def _waiting(api: Api, instant: datetime) -> list[dict[str, str]]:
+def _waiting(api: PrefectApiClient, instant: datetime) -> list[dict[str, str]]:
     return _due(api, instant, *WAITING)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 
 from benchmarks import child
-from benchmarks.ground import OLD, VARIABLES, Ground, fill, lay_out
+from benchmarks.ground import OLD, VARIABLES, BenchmarkContext, fill, lay_out
 from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, at_most
 from benchmarks.world import DATASET, DAY, NOW, begin, carry_out, opened
@@ -21,7 +21,7 @@ TEMPLATE, UNITS = "backlog", 16
 NAMES = {count: f"flow.backlog_{count}_workers_rows_per_s" for count in (1, 2, 4)}
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Compress some days, as the shipped policy does, and export a copy of them with each number of workers."""
     rows, walk = 0, bars.Walk(ground.seed)
     with opened(ground.create(TEMPLATE), DAY) as (stores, dataset):

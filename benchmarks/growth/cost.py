@@ -6,19 +6,19 @@ import resource
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Row
 from tiering.embedded.progress import measure_work
 
 FLAT = 1.5
 
 
-def unit_counts(ground: Ground) -> tuple[int, ...]:
+def unit_counts(ground: BenchmarkContext) -> tuple[int, ...]:
     """List the numbers of units at which growth is measured."""
     return ground.size((40, 120), (40, 400, 4_000))
 
 
-def cost(ground: Ground, action: Callable[[], object], servers: Sequence[str] = ("postgres",)) -> float:
+def cost(ground: BenchmarkContext, action: Callable[[], object], servers: Sequence[str] = ("postgres",)) -> float:
     """Count an action's CPU seconds in this process, its subprocesses and the servers."""
     pids = [pid for server in servers for pid in ground.stack.pids(server)]
     assert pids, "the stack is up"

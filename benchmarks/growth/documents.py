@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 import bson
 from pydantic import SecretStr
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.growth.cost import cost, in_step, level, unit_counts
 from benchmarks.rows import WITH_MONGO, Group, Row
 from benchmarks.world import NOW, POLICIES, begin, carry_out
@@ -27,14 +27,14 @@ EACH, MOVED = 3, 10
 NAMES = PLAN, COUNT, MOVE = tuple(f"growth.documents_{name}_cpu_s" for name in ("plan", "count", "move"))
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Plan, query and move at each size."""
     found = {hours: measure(ground, hours) for hours in unit_counts(ground)}
     for name, judge in ((PLAN, in_step), (COUNT, in_step), (MOVE, level)):
         yield judge(name, {hours: seconds[name] for hours, seconds in found.items()}, "hourly units")
 
 
-def measure(ground: Ground, hours: int) -> dict[str, float]:
+def measure(ground: BenchmarkContext, hours: int) -> dict[str, float]:
     """Make a history of so many hours, and use it."""
     ground.say(f"{hours:,} hours of documents")
     with opened_hourly(ground, f"growth_documents_{hours}") as (stores, dataset):
@@ -52,7 +52,7 @@ def measure(ground: Ground, hours: int) -> dict[str, float]:
 
 
 @contextmanager
-def opened_hourly(ground: Ground, name: str) -> Iterator[tuple[Stores, Dataset]]:
+def opened_hourly(ground: BenchmarkContext, name: str) -> Iterator[tuple[Stores, Dataset]]:
     """Open the stores on databases of their own, with an hour for the documents' unit."""
     url = SecretStr(ground.stack.mongo.url(name))
     settings = ground.create(name).model_copy(update={"hot_mongo_url": url, "warm_mongo_url": url})

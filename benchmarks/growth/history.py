@@ -12,7 +12,7 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from benchmarks.ground import Ground, as_values, fill, lay_out, reach
+from benchmarks.ground import BenchmarkContext, as_values, fill, lay_out, reach
 from benchmarks.growth.cost import FLAT, cost, level, told, unit_counts
 from benchmarks.moves import bars
 from benchmarks.moves.compression import FIRST
@@ -44,7 +44,7 @@ DAY_GROWTH = 12.0
 """For ten times the rows."""
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Load, query, plan and move at each size."""
     warm_up()
     sizes = unit_counts(ground)
@@ -62,7 +62,7 @@ def run(ground: Ground) -> Iterator[Row]:
     yield at_most("growth.peak_rss_mb", "MB", memory[-1], FLAT * memory[0], note, memory[0], f"at {sizes[0]} units")
 
 
-def run_day(ground: Ground) -> Iterator[Row]:
+def run_day(ground: BenchmarkContext) -> Iterator[Row]:
     """Carry one day of one-minute bars through its whole life: hot, warm, compressed, in the lake."""
     counts = ground.size((500, 1_000), (500, 1_000, 10_000))
     found = {symbols: measure_day(ground, symbols) for symbols in counts}
@@ -86,7 +86,7 @@ def run_day(ground: Ground) -> Iterator[Row]:
     )
 
 
-def measure_day(ground: Ground, symbols: int) -> tuple[dict[str, float], str]:
+def measure_day(ground: BenchmarkContext, symbols: int) -> tuple[dict[str, float], str]:
     """Measure each transition of a day with so many symbols, and the bytes it takes in each tier."""
     rows, name = symbols * bars.SESSION_MINUTES, f"day_{symbols}"
     ground.say(f"a day of {symbols:,} symbols, {rows:,} bars")
@@ -107,7 +107,7 @@ def measure_day(ground: Ground, symbols: int) -> tuple[dict[str, float], str]:
     return steps, " → ".join(sizes)
 
 
-def measure_history(ground: Ground, days: int) -> dict[str, float]:
+def measure_history(ground: BenchmarkContext, days: int) -> dict[str, float]:
     """Make a history of so many days in a database of its own, and use it."""
     ground.say(f"{days:,} days of bars")
     name, readers, moved = f"growth_{days}", ground.size(4, 50), ground.size(4, 20)
@@ -143,7 +143,7 @@ def count_at_once(stores: Stores, rows: int, readers: int) -> None:
     assert counts == {rows}, f"counted {counts} of {rows} rows"
 
 
-def run_backups(ground: Ground) -> Iterator[Row]:
+def run_backups(ground: BenchmarkContext) -> Iterator[Row]:
     """List the backups of a growing bucket and check its WAL archive for gaps, as `tiering backups` does."""
     settings = ground.create("growth_backups")
     vault = vault_of(settings.model_copy(update={"backup_bucket": settings.lake_bucket}))

@@ -18,7 +18,7 @@ from pyiceberg.table import Table
 from pyiceberg.typedef import Record
 from pyiceberg.types import TimestamptzType
 
-from benchmarks.ground import OLD, Ground, lay_out
+from benchmarks.ground import OLD, BenchmarkContext, lay_out
 from benchmarks.growth.cost import cost, level, unit_counts
 from benchmarks.growth.history import write_history
 from benchmarks.rows import Group, Row
@@ -33,13 +33,13 @@ MOVED = 20
 """As many as it takes until manifests are merged."""
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Move the same days into a short lake and into a long one."""
     sizes = (min(unit_counts(ground)), max(unit_counts(ground)))
     yield level("growth.move_to_lake_cpu_s", {days: measure(ground, days) for days in sizes}, "units in the lake")
 
 
-def measure(ground: Ground, days: int) -> float:
+def measure(ground: BenchmarkContext, days: int) -> float:
     """Count the CPU seconds of one move into a lake of this many days."""
     ground.say(f"a lake of {days:,} days")
     name = f"growth_lake_{days}"

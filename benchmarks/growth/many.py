@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
 
-from benchmarks.ground import OLD, Ground, fill, lay_out
+from benchmarks.ground import OLD, BenchmarkContext, fill, lay_out
 from benchmarks.growth.cost import cost
 from benchmarks.growth.documents import fill_hours, opened_hourly
 from benchmarks.moves import bars
@@ -34,12 +34,12 @@ OF_DOCUMENTS = {transition: f"documents.{name}" for transition, name in ROWS.ite
 FILES, FILE_BYTES, OF_FILES = "chart_images", 128 << 10, "many_units_archived_seconds"
 
 
-def unit_minutes(ground: Ground) -> tuple[int, ...]:
+def unit_minutes(ground: BenchmarkContext) -> tuple[int, ...]:
     """List the minutes of each unit, with 500 bars a minute."""
     return ground.size((1,) * 10 + (10,) * 2, (1,) * 180 + (10,) * 18 + (120,) * 2)
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Fill the units, the small ones first, and move them all twice."""
     sizes = unit_minutes(ground)
     ground.say(f"{len(sizes)} units of {min(sizes) * bars.SYMBOLS:,} to {max(sizes) * bars.SYMBOLS:,} bars")
@@ -57,7 +57,7 @@ def run(ground: Ground) -> Iterator[Row]:
     ground.drop(NAME)
 
 
-def run_documents(ground: Ground) -> Iterator[Row]:
+def run_documents(ground: BenchmarkContext) -> Iterator[Row]:
     """As `run`, with ten documents for each minute of bars."""
     counts = [10 * minutes for minutes in unit_minutes(ground)]
     with opened_hourly(ground, f"{NAME}_documents") as (stores, dataset):
@@ -67,7 +67,7 @@ def run_documents(ground: Ground) -> Iterator[Row]:
             yield measure(ground, name, move, f"{sum(counts):,} documents", "postgres", "mongo")
 
 
-def run_files(ground: Ground) -> Iterator[Row]:
+def run_files(ground: BenchmarkContext) -> Iterator[Row]:
     """Archive a file for each minute of bars."""
     settings = ground.create(f"{NAME}_files")
     bucket, client = settings.lake_bucket, ground.stack.s3.client()
@@ -84,7 +84,9 @@ def run_files(ground: Ground) -> Iterator[Row]:
     ground.drop(f"{NAME}_files")
 
 
-def fill_files(ground: Ground, stores: Stores, dataset: Dataset, counts: Mapping[datetime, int], body: bytes) -> None:
+def fill_files(
+    ground: BenchmarkContext, stores: Stores, dataset: Dataset, counts: Mapping[datetime, int], body: bytes
+) -> None:
     """Store this many files per day, and record their days in the ledger, since S3 cannot backdate an object."""
     bucket, client, records = stores.files.bucket, ground.stack.s3.client(), []
     for day, count in counts.items():
@@ -96,7 +98,7 @@ def fill_files(ground: Ground, stores: Stores, dataset: Dataset, counts: Mapping
         put_objects(connection, records)
 
 
-def measure(ground: Ground, name: str, move: Callable[[], None], what: str, *servers: str) -> Row:
+def measure(ground: BenchmarkContext, name: str, move: Callable[[], None], what: str, *servers: str) -> Row:
     """Measure the wall-clock and CPU seconds of all moves."""
     began = time.perf_counter()
     used = cost(ground, move, servers)
@@ -104,7 +106,7 @@ def measure(ground: Ground, name: str, move: Callable[[], None], what: str, *ser
     return at_most(name, "s", time.perf_counter() - began, None, note, None, "")
 
 
-def move_all(ground: Ground, stores: Stores, dataset: Dataset, transition: Transition) -> None:
+def move_all(ground: BenchmarkContext, stores: Stores, dataset: Dataset, transition: Transition) -> None:
     """Plan one transition and carry it out; every unit has to arrive."""
     plan = lifecycle.plan_dataset(stores, dataset, NOW, [transition])
     ids = dict(zip(plan.moves, lifecycle.begin_moves(stores, plan), strict=True))

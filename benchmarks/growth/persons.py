@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import timedelta
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.growth.cost import cost, in_step
 from benchmarks.rows import WITH_MONGO, Group, Row
 from tests.support.setups.personal_data import PERSON, open_people
@@ -19,14 +19,14 @@ JOIN = "SELECT count(*) AS n FROM user_activity a JOIN audit_log l USING (user_i
 NAMES = ("growth.join_cpu_s", "growth.erase_cpu_s")
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Query and erase at each size."""
     found = {users: measure(ground, users) for users in ground.size((1_000, 3_000), (1_000, 10_000, 100_000))}
     for place, name in enumerate(NAMES):
         yield in_step(name, {users: seconds[place] for users, seconds in found.items()}, "users")
 
 
-def measure(ground: Ground, users: int) -> tuple[float, float]:
+def measure(ground: BenchmarkContext, users: int) -> tuple[float, float]:
     """Give each user a row on some cold days and on a hot one, and one in the audit log."""
     ground.say(f"{users:,} users")
     name = f"growth_users_{users}"

@@ -12,7 +12,7 @@ from pathlib import Path
 import bson
 from pydantic import SecretStr
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.growth.cost import cost
 from benchmarks.growth.history import BARS
 from benchmarks.growth.many import fill_files
@@ -35,7 +35,7 @@ VALUES = {"text": "x", "uuid": str(uuid.UUID(int=1)), "boolean": "true", "date":
 """For the columns that need a value, by their type."""
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Load one dataset after the other, then count and plan each beside all others."""
     warm_up()
     url, settings = SecretStr(ground.stack.mongo.url(NAME)), ground.create(NAME)
@@ -63,7 +63,7 @@ def run(ground: Ground) -> Iterator[Row]:
         yield at_most(name, "s", max(seconds[kind].values()), BARS[kind], f"{days:,} days: {each}", None, "")
 
 
-def load(ground: Ground, stores: Stores, dataset: Dataset, day_count: int) -> None:
+def load(ground: BenchmarkContext, stores: Stores, dataset: Dataset, day_count: int) -> None:
     """Give a dataset a row, a document or a file for each day."""
     days = [NOW - timedelta(days=back) for back in range(day_count, 0, -1)]
     if dataset.form is Form.TABLE:

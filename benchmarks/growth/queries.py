@@ -15,7 +15,7 @@ from functools import partial
 
 import pyarrow as pa
 
-from benchmarks.ground import OLD, Ground, fill, lay_out, libpq_environment
+from benchmarks.ground import OLD, BenchmarkContext, fill, lay_out, libpq_environment
 from benchmarks.growth.cost import cost
 from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, alternate, lower
@@ -50,7 +50,7 @@ COMPACTED = "access.query_compacted_symbol_cpu_s"
 TARGETS = {COMPACTED: 0.4, "access.query_near_symbol_cpu_s": 1.5, "access.query_near_scan_cpu_s": 1.5}
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Run each query in alternation with its peer, which also opens its own connection."""
     cold_days, near_days = ground.size(20, 250), range(2, 42, ground.size(10, 2))
     ground.say(f"{cold_days} days in the lake and {len(near_days)} in PostgreSQL, {MINUTES * bars.SYMBOLS:,} bars each")
@@ -71,7 +71,9 @@ def run(ground: Ground) -> Iterator[Row]:
     ground.drop(NAME)
 
 
-def compare(ground: Ground, name: str, stores: Stores, statement: str, peer: str, ask: Callable[[str], int]) -> Row:
+def compare(
+    ground: BenchmarkContext, name: str, stores: Stores, statement: str, peer: str, ask: Callable[[str], int]
+) -> Row:
     """Measure one query, after checking that both sides return the same number of rows."""
     rows = query(stores, statement).num_rows
     assert 0 < rows == ask(statement), statement

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
-from benchmarks.ground import OLD, Ground, lay_out
+from benchmarks.ground import OLD, BenchmarkContext, lay_out
 from benchmarks.growth.cost import cost, in_step, level, unit_counts
 from benchmarks.growth.history import write_history
 from benchmarks.growth.lake import lengthen
@@ -24,13 +24,13 @@ from tiering.model import Span, Transition
 JOINED_DAYS, JOINED_MONTHS = 90, 3
 
 
-def run_sweep(ground: Ground) -> Iterator[Row]:
+def run_sweep(ground: BenchmarkContext) -> Iterator[Row]:
     """Sweep lakes in which all objects but one are needed."""
     counts = ground.size((30, 300), (1_000, 10_000, 100_000))
     yield in_step("growth.sweep_cpu_s", {count: measure_sweep(ground, count) for count in counts}, "lake objects")
 
 
-def measure_sweep(ground: Ground, count: int) -> float:
+def measure_sweep(ground: BenchmarkContext, count: int) -> float:
     """Count the CPU seconds of a sweep; each earlier day has a one-byte object."""
     ground.say(f"a lake of {count:,} objects")
     name = f"growth_sweep_{count}"
@@ -52,13 +52,13 @@ def measure_sweep(ground: Ground, count: int) -> float:
     return seconds
 
 
-def run_compact(ground: Ground) -> Iterator[Row]:
+def run_compact(ground: BenchmarkContext) -> Iterator[Row]:
     """Compact the same months in a short lake and in a long one."""
     seconds = {days: measure_compact(ground, days) for days in unit_counts(ground)}
     yield level("growth.compact_cpu_s", seconds, "units in the lake")
 
 
-def measure_compact(ground: Ground, days: int) -> float:
+def measure_compact(ground: BenchmarkContext, days: int) -> float:
     """Count the CPU seconds of compacting three months of files; the earlier files are too large to qualify."""
     ground.say(f"{JOINED_MONTHS} months to join in a lake of {days:,} days")
     name = f"growth_compact_{days}"

@@ -13,7 +13,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
-from benchmarks.ground import Ground, fill, lay_out
+from benchmarks.ground import BenchmarkContext, fill, lay_out
 from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, alternate, lower
 from benchmarks.world import DATASET, DAY, POLICIES, YEAR, begin, carry_out, opened
@@ -42,7 +42,7 @@ READS = 200
 INSERT_ROWS = 200
 
 
-def segments(ground: Ground) -> Iterator[Row]:
+def segments(ground: BenchmarkContext) -> Iterator[Row]:
     """Compress one long unit and one of a single trading day by the real move."""
     day = bars.SYMBOLS * bars.SESSION_MINUTES
     rows = max(ground.rows // SEGMENTS_SHARE, day)
@@ -50,7 +50,7 @@ def segments(ground: Ground) -> Iterator[Row]:
     yield next(_segments(ground, DAY, day, ("segment_bytes_day_unit", "")))
 
 
-def _segments(ground: Ground, length: Span, rows: int, names: tuple[str, str]) -> Iterator[Row]:
+def _segments(ground: BenchmarkContext, length: Span, rows: int, names: tuple[str, str]) -> Iterator[Row]:
     name = f"bench_{names[0]}"
     settings = ground.create(name)
     ground.say(f"compressed segments of {rows:,} rows in one unit")
@@ -70,7 +70,7 @@ def _segments(ground: Ground, length: Span, rows: int, names: tuple[str, str]) -
     yield _share(names[1], receipt.bytes_after, heap, "heap alone", None, note)
 
 
-def columnstore(ground: Ground) -> Iterator[Row]:
+def columnstore(ground: BenchmarkContext) -> Iterator[Row]:
     """Compress one chunk of a hypertable; no row where there is no TimescaleDB, and it says why."""
     ground.say("TimescaleDB's columnstore")
     with _timescale(ground) as found:
@@ -100,7 +100,7 @@ def _read_symbols(connection: Connection, relation: sql.Composable, minutes: int
 
 
 @contextmanager
-def _timescale(ground: Ground) -> Iterator[tuple[Connection, str] | str]:
+def _timescale(ground: BenchmarkContext) -> Iterator[tuple[Connection, str] | str]:
     """Connect to a TimescaleDB: the stack's own server if it has it, else the WebAssembly build; or say why none."""
     with ground.stack.postgres.connect("postgres") as connection:
         row = fetch_one(connection, "SELECT default_version FROM pg_available_extensions WHERE name = 'timescaledb'")

@@ -17,7 +17,7 @@ from bson.raw_bson import RawBSONDocument
 from pydantic import SecretStr
 from pymongo import MongoClient
 
-from benchmarks.ground import Ground, as_values
+from benchmarks.ground import BenchmarkContext, as_values
 from benchmarks.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from benchmarks.world import NOW, opened_documents
 from tiering.lifecycle import install
@@ -56,7 +56,7 @@ def make(day: datetime, count: int, seed: int) -> RawBatch:
     return RawBatch.from_documents(found)
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Move one unit after the other, each the same size, and the peer's copy of one between them."""
     count = max(2000, ground.rows // BARS_FOR_EACH)
     settings = _settings(ground)
@@ -132,12 +132,12 @@ def copy_raw(settings: Settings, begin: datetime, end: datetime) -> tuple[float,
         return read - began, inserted - read, time.perf_counter() - inserted
 
 
-def _settings(ground: Ground) -> Settings:
+def _settings(ground: BenchmarkContext) -> Settings:
     url = SecretStr(ground.stack.mongo.url(NAME))
     return ground.create(NAME).model_copy(update={"hot_mongo_url": url, "warm_mongo_url": url})
 
 
-def _drop(ground: Ground, settings: Settings) -> None:
+def _drop(ground: BenchmarkContext, settings: Settings) -> None:
     assert settings.hot_mongo_url
     with MongoClient[dict[str, object]](settings.hot_mongo_url.get_secret_value()) as client:
         client.drop_database(NAME)

@@ -6,9 +6,9 @@ import time
 from collections.abc import Iterator
 from datetime import timedelta
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import WITH_MONGO, Group, Row, at_most
-from tests.support.setups.personal_data import PERSON, People, open_people
+from tests.support.setups.personal_data import PERSON, PersonalDatasets, open_people
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.erasure.api import erase
 from tiering.erasure.plan import DataSubject
@@ -20,7 +20,7 @@ ROWS_FOR_EACH = 240_000
 """Of the bench's rows: one more row for each person and file."""
 
 
-def erase_user(ground: Ground) -> Iterator[Row]:
+def erase_user(ground: BenchmarkContext) -> Iterator[Row]:
     """Erase one person; this can be measured only once."""
     settings = ground.create(NAME)
     each, files = max(1, ground.rows // ROWS_FOR_EACH), ground.size(5, 100)
@@ -42,7 +42,7 @@ def erase_user(ground: Ground) -> Iterator[Row]:
     yield at_most("erase_user_seconds", "s", took, SECONDS_MAX, note, None, "")
 
 
-def _fill(people: People, each: int, files: int) -> None:
+def _fill(people: PersonalDatasets, each: int, files: int) -> None:
     people.insert(days_ago(0), USERS, 1)
     first = days_ago(900)
     for day in range(files):

@@ -18,7 +18,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.flow.commands import COMMAND
-from benchmarks.ground import BIG, OLD, Ground, as_values, libpq_environment
+from benchmarks.ground import BIG, OLD, BenchmarkContext, as_values, libpq_environment
 from benchmarks.rows import Group, Row, alternate, at_most, higher, lower
 from benchmarks.world import DATASET, NOW, POLICIES, PROJECT, YEAR, begin, carry_out, opened
 from tiering.model import Transition
@@ -40,7 +40,7 @@ Found = dict[str, Any]
 _numbers = itertools.count(1)
 
 
-def copy_stage(ground: Ground) -> Iterator[Row]:
+def copy_stage(ground: BenchmarkContext) -> Iterator[Row]:
     """The copy alone, beside DuckDB's."""
     ground.say("copy stage against DuckDB")
     pairs = _copies(ground, {})
@@ -57,7 +57,7 @@ def copy_stage(ground: Ground) -> Iterator[Row]:
     yield higher("export_rows_per_s_avx2", "rows/s", _rates(pairs), "DuckDB COPY", COPY_MIN, note)
 
 
-def _copies(ground: Ground, variables: dict[str, str]) -> list[tuple[Found, Found]]:
+def _copies(ground: BenchmarkContext, variables: dict[str, str]) -> list[tuple[Found, Found]]:
     table, values, out = ground.big(), _access(ground, BIG)[0], str(ground.directory / "ours.parquet")
     pairs = alternate(
         lambda: ground.child("export", variables, values=values, table=table, out=out),
@@ -69,13 +69,13 @@ def _copies(ground: Ground, variables: dict[str, str]) -> list[tuple[Found, Foun
     return pairs
 
 
-def _rivet(ground: Ground, table: str) -> Found:
+def _rivet(ground: BenchmarkContext, table: str) -> Found:
     environment = _access(ground, BIG)[1] | {"RIVET_SOURCE_URL": ground.stack.postgres.url(BIG)}
     with tempfile.TemporaryDirectory(dir=ground.directory) as out:
         return ground.child("rivet", program=find_rivet(), environment=environment, table=table, directory=out)
 
 
-def whole_move(ground: Ground) -> Iterator[Row]:
+def whole_move(ground: BenchmarkContext) -> Iterator[Row]:
     """Plan to commit, beside tools that export and no more."""
     table = ground.big()
     ground.say("whole verified move against DuckDB's copy and rivet --validate")
@@ -104,7 +104,7 @@ def whole_move(ground: Ground) -> Iterator[Row]:
     yield _against_parts(ground, table, moves)
 
 
-def _from_segments(ground: Ground, table: str) -> Row:
+def _from_segments(ground: BenchmarkContext, table: str) -> Row:
     """Move the same rows from a compressed unit, as the shipped policy does."""
     ground.say("the same move from the compressed form")
     with opened(ground.create(PACKED, BIG), YEAR) as (stores, dataset):
@@ -124,7 +124,7 @@ def _medians(moves: list[Found], key: str) -> str:
     return ", ".join(f"{name} {median(found[key][name] for found in moves):.2f}" for name in moves[0][key])
 
 
-def _against_parts(ground: Ground, table: str, moves: list[Found]) -> Row:
+def _against_parts(ground: BenchmarkContext, table: str, moves: list[Found]) -> Row:
     """Measure the unavoidable parts of a move, each on its own."""
     ground.say("the parts of a move, each alone")
     values, environment = _access(ground, BIG)
@@ -138,7 +138,7 @@ def _against_parts(ground: Ground, table: str, moves: list[Found]) -> Row:
     return lower("verified_move_seconds_of_parts", "s", pairs, "its parts, one by one", None, note)
 
 
-def _against_pandas(ground: Ground, table: str, moves: list[Found]) -> Row:
+def _against_pandas(ground: BenchmarkContext, table: str, moves: list[Found]) -> Row:
     ground.say("chunked pandas.read_sql")
     out, rows = str(ground.directory / "pandas.parquet"), min(ground.rows, PANDAS_ROWS_MAX)
     url = ground.stack.postgres.url(BIG)
@@ -148,7 +148,7 @@ def _against_pandas(ground: Ground, table: str, moves: list[Found]) -> Row:
     return higher("verified_move_rows_per_s_pandas", "rows/s", pairs, "pandas.read_sql", None, note)
 
 
-def triple_memory(ground: Ground) -> Iterator[Row]:
+def triple_memory(ground: BenchmarkContext) -> Iterator[Row]:
     """Memory once more on a unit of three times as many rows: it must not grow with them."""
     table = ground.warm_database(TRIPLE, 3 * ground.rows)
     ground.say("memory of the copy stage and of the whole move at 3x rows")
@@ -163,12 +163,12 @@ def triple_memory(ground: Ground) -> Iterator[Row]:
     ground.drop(TRIPLE)
 
 
-def _duckdb(ground: Ground, name: str, table: str) -> Found:
+def _duckdb(ground: BenchmarkContext, name: str, table: str) -> Found:
     out = str(ground.directory / "duckdb.parquet")
     return ground.child("duckdb", environment=_access(ground, name)[1], table=table, out=out)
 
 
-def move_once(ground: Ground, template: str) -> Found:
+def move_once(ground: BenchmarkContext, template: str) -> Found:
     """Move the warm unit of a fresh copy of a database."""
     name = f"bench_move_{next(_numbers)}"
     settings = ground.create(name, template)
@@ -180,7 +180,7 @@ def move_once(ground: Ground, template: str) -> Found:
     return found
 
 
-def _move_by_command(ground: Ground) -> Found:
+def _move_by_command(ground: BenchmarkContext) -> Found:
     """Like `move_once`, with the command that a user runs."""
     name, policies = f"bench_move_{next(_numbers)}", ground.directory / "yearly.yaml"
     policies.write_text(re.sub(rf"(\n  {DATASET}:.*?unit:) 1d", r"\1 1y", POLICIES.read_text(), flags=re.DOTALL))
@@ -204,7 +204,7 @@ def find_rivet() -> str:
     return found
 
 
-def _access(ground: Ground, name: str) -> tuple[dict[str, str], dict[str, str]]:
+def _access(ground: BenchmarkContext, name: str) -> tuple[dict[str, str], dict[str, str]]:
     return as_values(ground.place(name)), libpq_environment(ground.stack.postgres.url(name))
 
 
@@ -212,7 +212,7 @@ def _rates(pairs: list[tuple[Found, Found]]) -> list[tuple[float, float]]:
     return [(ours["rows"] / ours["seconds"], peer["rows"] / peer["seconds"]) for ours, peer in pairs]
 
 
-def _demand_rows(ground: Ground, pairs: list[tuple[Found, Found]]) -> None:
+def _demand_rows(ground: BenchmarkContext, pairs: list[tuple[Found, Found]]) -> None:
     """Fail if either side lost rows; its speed would be meaningless."""
     counts = {found["rows"] for pair in pairs for found in pair}
     assert counts == {ground.rows}, f"rows written: {counts}, not {ground.rows}"

@@ -30,7 +30,7 @@ from bson.raw_bson import RawBSONDocument
 from psycopg2 import sql
 from pymongo import MongoClient
 
-from benchmarks.ground import Ground, libpq_environment
+from benchmarks.ground import BenchmarkContext, libpq_environment
 from benchmarks.moves.export import find_rivet
 from benchmarks.rows import WITH_MONGO, Group, Row
 from benchmarks.world import PROJECT
@@ -121,7 +121,7 @@ class Refused(Exception):
     """The exporter failed, with this message."""
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Measure the matrix, write it down, and count the kinds that stay exact."""
     ground.say(
         f"fidelity: {len(TABLES)} values of PostgreSQL and {len(DOCUMENTS)} of BSON, each through three exporters"
@@ -169,7 +169,7 @@ def write(matrix: dict[str, Answers]) -> None:
 # -- tables -------------------------------------------------------------------------------------------------------
 
 
-def by_table(ground: Ground, directory: Path) -> dict[str, Answers]:
+def by_table(ground: BenchmarkContext, directory: Path) -> dict[str, Answers]:
     """Put each value into a table of one row and take it through all three."""
     url = ground.stack.postgres.url(DATABASE)
     with closing(psycopg2.connect(url)) as connection, connection.cursor() as cursor:
@@ -342,7 +342,7 @@ def rivet(environment: dict[str, str], source: str, table: str, out: Path) -> No
 # -- documents ----------------------------------------------------------------------------------------------------
 
 
-def by_document(ground: Ground, directory: Path) -> dict[str, Answers]:
+def by_document(ground: BenchmarkContext, directory: Path) -> dict[str, Answers]:
     """Put each value into a collection of one document, and read what everybody made of it."""
     url = ground.stack.mongo.url(DATABASE)
     options: bson.CodecOptions[Any] = bson.CodecOptions(document_class=RawBSONDocument)

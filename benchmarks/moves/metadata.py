@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 
-from benchmarks.ground import OLD, Ground, fill, lay_out, reach
+from benchmarks.ground import OLD, BenchmarkContext, fill, lay_out, reach
 from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, flat
 from benchmarks.world import DATASET, DAY, NOW, begin, carry_out, opened
@@ -28,7 +28,7 @@ GROWTH_MAX = 1.5
 STAGES = ("seal", "copy", "verify", "commit")
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Load units of two sizes in turn, hand them over, send the older half to the lake, and let all expire."""
     settings = ground.create(DATABASE)
     minutes = ground.size(1, min(144, max(1, ground.rows // SMALL_SHARE // bars.SYMBOLS)))

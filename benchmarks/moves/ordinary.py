@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterator
 from statistics import median
 
-from benchmarks.ground import VARIABLES, Ground, as_values
+from benchmarks.ground import VARIABLES, BenchmarkContext, as_values
 from benchmarks.moves.ordinary_jobs import BATCH_ROWS, Found
 from benchmarks.rows import Group, Row, alternate, higher, lower
 from tests.support.setups.installation import NOW, Installation
@@ -30,7 +30,7 @@ CREATE INDEX ON {name} (created_at)"""
 _numbers = itertools.count(1)
 
 
-def _once(ground: Ground, rows: int, *, is_ours: bool) -> Found:
+def _once(ground: BenchmarkContext, rows: int, *, is_ours: bool) -> Found:
     """Fill a new database with a year of old rows, and let one side take them."""
     name = f"bench_rows_{next(_numbers)}"
     settings = ground.create(name)
@@ -51,7 +51,7 @@ def _once(ground: Ground, rows: int, *, is_ours: bool) -> Found:
     return found
 
 
-def _rows(ground: Ground) -> int:
+def _rows(ground: BenchmarkContext) -> int:
     return ground.rows * 5 // 6  # 2 million at full size
 
 
@@ -59,7 +59,7 @@ def _cpu(found: Found) -> float:
     return sum(found["cpu"].values())
 
 
-def beside_a_script(ground: Ground) -> Iterator[Row]:
+def beside_a_script(ground: BenchmarkContext) -> Iterator[Row]:
     rows, peer = _rows(ground), f"a script, {BATCH_ROWS:,} rows a batch"
     pairs = alternate(
         lambda: _once(ground, rows, is_ours=True),
@@ -77,7 +77,7 @@ def beside_a_script(ground: Ground) -> Iterator[Row]:
     yield lower("ordinary_cpu_seconds", "s", [(_cpu(ours), _cpu(theirs)) for ours, theirs in pairs], peer, None, note)
 
 
-def at_ten_times(ground: Ground) -> Iterator[Row]:
+def at_ten_times(ground: BenchmarkContext) -> Iterator[Row]:
     rows, peer = _rows(ground), "ours at 1x rows"
     small, big = (_once(ground, count, is_ours=True) for count in (rows, 10 * rows))
     note = f"{10 * rows:,} rows, in units ten times as large"

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 from statistics import median
 
-from benchmarks.ground import Ground, lay_out
+from benchmarks.ground import BenchmarkContext, lay_out
 from benchmarks.rows import Group, Row, at_most
 from benchmarks.world import DATASET, DAY, NOW, opened
 from tiering.lifecycle import install, saved_plans
@@ -23,7 +23,7 @@ COLUMNS = 11
 """Fingerprinted columns of every unit in the ledger, as bars have them."""
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Lay out the units, then plan them: survey, verdict and reasons of each, and the estimates of every move."""
     settings = ground.create(DATABASE)
     with opened(settings, DAY) as (stores, dataset):

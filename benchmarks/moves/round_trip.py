@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Iterator
 from statistics import median
 
-from benchmarks.ground import Ground
+from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row, at_most
 from tests.onboarding.round_trip import round_trip
 from tests.support.setups.installation import Installation
@@ -15,7 +15,7 @@ NAME, WAIT_MS_MAX = "bench_round_trip", 100.0
 NAMES = ("existing.writer_wait_ms",)
 
 
-def writer_wait(ground: Ground) -> Iterator[Row]:
+def writer_wait(ground: BenchmarkContext) -> Iterator[Row]:
     """Run init, install, warm-to-cold, untier and uninstall on eight tables, under a writer."""
     settings = ground.create(NAME).model_copy(update={"hot_mongo_url": None, "warm_mongo_url": None})
     with tempfile.TemporaryDirectory() as directory:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from benchmarks.ground import BIG, Ground, libpq_environment
+from benchmarks.ground import BIG, BenchmarkContext, libpq_environment
 from benchmarks.rows import Group, Row, alternate, higher
 
 TARGET = "bench_pump"
 TABLE = "public.arrived"
 
 
-def run(ground: Ground) -> Iterator[Row]:
+def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Stream the same table both ways, each time into an empty table with the same primary key."""
     table = ground.big()
     ground.create(TARGET)
@@ -36,7 +36,7 @@ def run(ground: Ground) -> Iterator[Row]:
     ground.drop(TARGET)
 
 
-def _empty(ground: Ground) -> None:
+def _empty(ground: BenchmarkContext) -> None:
     ground.admin(f"DROP TABLE IF EXISTS {TABLE}", TARGET)
     ground.admin(
         f"""CREATE TABLE {TABLE} (
@@ -49,7 +49,7 @@ def _empty(ground: Ground) -> None:
     ground.settle()
 
 
-def _rate(ground: Ground, found: dict[str, float]) -> float:
+def _rate(ground: BenchmarkContext, found: dict[str, float]) -> float:
     assert found["rows"] == ground.rows, f"{found['rows']} rows arrived, not {ground.rows}"
     return found["rows"] / found["seconds"]
 

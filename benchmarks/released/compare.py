@@ -14,7 +14,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.flow.commands import COMMAND, cpu_seconds
-from benchmarks.ground import VARIABLES, Ground, as_values
+from benchmarks.ground import VARIABLES, BenchmarkContext, as_values
 from benchmarks.growth.cost import FLAT
 from benchmarks.moves import bars
 from benchmarks.moves.documents import BARS_FOR_EACH
@@ -29,7 +29,9 @@ STATEMENT = "SELECT count(*), max(close) FROM market_bars WHERE symbol = '600007
 _numbers = itertools.count(1)
 
 
-def _pairs(ground: Ground, side: Callable[[Path], Callable[[], Any]], *, warm_up: bool) -> list[tuple[Any, Any]]:
+def _pairs(
+    ground: BenchmarkContext, side: Callable[[Path], Callable[[], Any]], *, warm_up: bool
+) -> list[tuple[Any, Any]]:
     released = check_out(RELEASE, with_benchmarks=True)
     compiling = [sys.executable, "-m", "tiering.stores.kernels"]  # or its first run would be timed with that
     subprocess.run(compiling, cwd=released, env=_environment(released), check=True)
@@ -40,7 +42,7 @@ def _environment(project: Path) -> dict[str, str]:
     return os.environ | VARIABLES | {"PYTHONPATH": str(project), "GX_ANALYTICS_ENABLED": "false"}
 
 
-def _job(ground: Ground, project: Path, job: str, database: str, **arguments: Any) -> Any:
+def _job(ground: BenchmarkContext, project: Path, job: str, database: str, **arguments: Any) -> Any:
     done = subprocess.run(
         [sys.executable, "-P", str(Path(__file__).with_name("job.py")), job],
         input=json.dumps({"values": as_values(ground.place(database)), **arguments}),
@@ -53,22 +55,22 @@ def _job(ground: Ground, project: Path, job: str, database: str, **arguments: An
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def _create(ground: Ground, template: str | None = None) -> str:
+def _create(ground: BenchmarkContext, template: str | None = None) -> str:
     ground.create(name := f"released_{next(_numbers)}", template)
     return name
 
 
-def _filled(ground: Ground, project: Path, symbols: int) -> str:
+def _filled(ground: BenchmarkContext, project: Path, symbols: int) -> str:
     _job(ground, project, "fill_day", name := _create(ground), symbols=symbols, seed=ground.seed)
     return name
 
 
-def _move_day(ground: Ground, project: Path, database: str) -> dict[str, Any]:
+def _move_day(ground: BenchmarkContext, project: Path, database: str) -> dict[str, Any]:
     ground.settle()
     return dict(_job(ground, project, "move_day", database, postgres=ground.stack.state.processes()["postgres"].pid))
 
 
-def day(ground: Ground) -> Iterator[Row]:
+def day(ground: BenchmarkContext) -> Iterator[Row]:
     symbols = ground.rows // bars.SESSION_MINUTES
 
     def once(project: Path, template: str) -> dict[str, float]:
@@ -86,7 +88,7 @@ def day(ground: Ground) -> Iterator[Row]:
     yield lower(DAY, "s", totals, RELEASE, 0.45, f"{symbols:,} symbols, hot to compressed to the lake: {steps}")
 
 
-def tenfold_day(ground: Ground) -> Iterator[Row]:
+def tenfold_day(ground: BenchmarkContext) -> Iterator[Row]:
     """Move a day with ten times the symbols, beside the usual one."""
     found = []
     for symbols in (factor * ground.rows // bars.SESSION_MINUTES for factor in (1, 10)):
@@ -98,7 +100,7 @@ def tenfold_day(ground: Ground) -> Iterator[Row]:
         yield lower(name, unit, [(tenfold, usual)], "a tenth of it", FLAT, f"{symbols:,} symbols, hot to the lake")
 
 
-def documents(ground: Ground) -> Iterator[Row]:
+def documents(ground: BenchmarkContext) -> Iterator[Row]:
     count = max(2000, ground.rows // BARS_FOR_EACH)
 
     def rate(project: Path) -> float:
@@ -112,7 +114,7 @@ def documents(ground: Ground) -> Iterator[Row]:
     yield higher(DOCUMENTS, "documents/s", pairs, RELEASE, 3.0, note)
 
 
-def small_query(ground: Ground) -> Iterator[Row]:
+def small_query(ground: BenchmarkContext) -> Iterator[Row]:
     def side(project: Path) -> Callable[[], float]:
         _move_day(ground, project, name := _filled(ground, project, bars.SYMBOLS))
         variables = {f"TIERING_{key.upper()}": value for key, value in as_values(ground.place(name)).items()}

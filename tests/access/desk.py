@@ -66,7 +66,7 @@ class Person:
 
 
 @dataclass
-class Desk:
+class SimulatedTraders:
     """The desk, simulated by `days`. Agents are numbered after the people."""
 
     seed: int

@@ -13,7 +13,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.setups.access_client import TODAY, bar, client, configuration, installed, run, until_values_are_taken
-from tests.support.setups.table_dataset import World, days_ago
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering import errors
 from tiering.access import OHLCV, PREFS, PRICE, QUOTE, SESSION, TicketState
 from tiering.access.plan.keys import Key, Kind
@@ -22,7 +22,7 @@ from tiering.model import Tier, Transition
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch_one
 
-Place = tuple[World, Settings]
+Place = tuple[InstalledTable, Settings]
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def place(fresh_settings: Settings, redis_url: SecretStr, tmp_path: Path) -> Ite
         yield found
 
 
-def count(world: World, table: str) -> int:
+def count(world: InstalledTable, table: str) -> int:
     with world.stores.hot.transaction("count", table) as connection:
         row = fetch_one(connection, f"SELECT count(*) FROM {table}")
     assert row is not None

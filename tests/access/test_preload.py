@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from sklearn.ensemble import HistGradientBoostingClassifier
 
-from tests.access.desk import Day, Desk
+from tests.access.desk import Day, SimulatedTraders
 from tests.support.setups.access_client import one_redis
 from tests.support.setups.table_dataset import POLICIES
 from tiering import errors
@@ -48,7 +48,7 @@ def world(stack: Stack) -> Iterator[Stores]:
             yield stores
 
 
-def ship(stores: Stores, desk: Desk, day: Day) -> None:
+def ship(stores: Stores, desk: SimulatedTraders, day: Day) -> None:
     """Log a day as clients do, ten minutes at a time."""
     before = day_before(open_days("CN", day.day), day.day)
     names = [key_of(habit, day.day, before) for habit in desk.habits]
@@ -66,7 +66,7 @@ def ship(stores: Stores, desk: Desk, day: Day) -> None:
 @pytest.fixture(scope="module")
 def trained(world: Stores) -> preload.TrainingResult:
     """The model of a small desk, trained on its read log."""
-    desk = Desk(3, **DESK)  # type: ignore[arg-type]
+    desk = SimulatedTraders(3, **DESK)  # type: ignore[arg-type]
     for day in desk.days(FIRST, DAYS):
         ship(world, desk, day)
     return preload.train(world, NOW)

@@ -13,7 +13,7 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 
 from tests.support.setups.access_client import TODAY, client, installed, run
-from tests.support.setups.table_dataset import World, days_ago
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering.access import Access
 from tiering.access.read.documents import documents_where
 from tiering.access.read.ranges import make_range
@@ -28,12 +28,12 @@ DAYS, SYMBOLS = 7, 40
 
 
 @pytest.fixture
-def place(fresh_settings: Settings, redis_url: SecretStr, tmp_path: Path) -> Iterator[tuple[World, Settings]]:
+def place(fresh_settings: Settings, redis_url: SecretStr, tmp_path: Path) -> Iterator[tuple[InstalledTable, Settings]]:
     with installed(fresh_settings, tmp_path / "journal", redis_url) as found:
         yield found
 
 
-def rows_of(world: World, symbol: str) -> list[tuple[Any, ...]]:
+def rows_of(world: InstalledTable, symbol: str) -> list[tuple[Any, ...]]:
     return sorted(row for row in world.rows() if row[0] == symbol)
 
 
@@ -55,7 +55,7 @@ async def planned(access: Access, begin: datetime, end: datetime) -> list[tuple[
     return scans(rows[0][0][0]["Plan"])
 
 
-def test_symbol_read_uses_the_index_and_only_the_requested_days(place: tuple[World, Settings]) -> None:
+def test_symbol_read_uses_the_index_and_only_the_requested_days(place: tuple[InstalledTable, Settings]) -> None:
     world, settings = place
     for day in range(DAYS + 3, 0, -1):
         world.insert_day(days_ago(day), symbols=SYMBOLS, minutes=60)
@@ -95,7 +95,7 @@ def sentiment(symbol: str, at: datetime, score: float) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_sentiment_and_price_in_one_call(place: tuple[World, Settings]) -> None:
+def test_sentiment_and_price_in_one_call(place: tuple[InstalledTable, Settings]) -> None:
     world, settings = place
     social = lifecycle.dataset_named(world.stores, "social_sentiment")
     install.install_dataset(world.stores, social)

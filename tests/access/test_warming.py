@@ -13,7 +13,7 @@ from redis import Redis
 
 from tests.support.commands import environment
 from tests.support.setups.access_client import OneRedis, bar, client, installed, one_redis, run
-from tests.support.setups.table_dataset import POLICIES, World
+from tests.support.setups.table_dataset import POLICIES, InstalledTable
 from tiering import errors
 from tiering.access import OHLCV, PREFS, PRICE, QUOTE, WATCHLIST, Access, Key
 from tiering.access.plan.calendars import local_date
@@ -41,7 +41,7 @@ def redis() -> Iterator[OneRedis]:
 
 
 @pytest.fixture
-def desk(fresh_settings: Settings, redis: OneRedis, tmp_path: Path) -> Iterator[tuple[World, Settings]]:
+def desk(fresh_settings: Settings, redis: OneRedis, tmp_path: Path) -> Iterator[tuple[InstalledTable, Settings]]:
     """Twenty symbols with prices: one is read, most are watched, one is held. One user has malformed settings."""
     with installed(fresh_settings, tmp_path / "journal", redis.url) as (world, settings):
 
@@ -81,14 +81,14 @@ async def sources(access: Access, keys: list[Key]) -> set[str]:
     return {(await access.look(key)).source for key in keys}
 
 
-def test_predicted_mode_loads_only_predicted_keys(desk: tuple[World, Settings]) -> None:
+def test_predicted_mode_loads_only_predicted_keys(desk: tuple[InstalledTable, Settings]) -> None:
     key = PRICE.key(SYMBOLS[3]).text
     warmed = warm(desk[1], mode=Mode.PREDICTED, predicted=[KeyPrediction(key, 0.8)], dry_run=True)
     assert [one.candidate.key for one in warmed.loaded] == [key]
 
 
 def test_warmed_keys_are_hits_and_a_second_run_skips_them(
-    desk: tuple[World, Settings],
+    desk: tuple[InstalledTable, Settings],
     redis: OneRedis,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -141,7 +141,9 @@ def test_warmed_keys_are_hits_and_a_second_run_skips_them(
     assert (ended.value.code, len(again["failed"])) == (1, 2)
 
 
-def test_budget_holds_and_a_full_redis_evicts_only_idle_keys(desk: tuple[World, Settings], redis: OneRedis) -> None:
+def test_budget_holds_and_a_full_redis_evicts_only_idle_keys(
+    desk: tuple[InstalledTable, Settings], redis: OneRedis
+) -> None:
     _, settings = desk
     warmed = warm(settings.model_copy(update={"warming_bytes_max": 8000}), Mode.POPULAR)
     assert 4000 < warmed.added_bytes <= 8000
@@ -173,7 +175,7 @@ def test_budget_holds_and_a_full_redis_evicts_only_idle_keys(desk: tuple[World, 
 
 
 @pytest.mark.slow
-def test_unavailable_server_raises_a_retryable_error(desk: tuple[World, Settings], redis: OneRedis) -> None:
+def test_unavailable_server_raises_a_retryable_error(desk: tuple[InstalledTable, Settings], redis: OneRedis) -> None:
     _, settings = desk
     away = settings.model_copy(update={"hot_pg_url": SecretStr("postgresql://u@127.0.0.1:1/x")})
     with pytest.raises(errors.StoreUnavailable):

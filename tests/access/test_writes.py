@@ -13,14 +13,14 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.setups.access_client import TODAY, bar, client, installed, run
-from tests.support.setups.table_dataset import World, days_ago
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering import errors
 from tiering.access import Access
 from tiering.access.stores.journal.segments import read_segment
 from tiering.model import Tier, Transition
 from tiering.settings import Settings
 
-Place = tuple[World, Settings]
+Place = tuple[InstalledTable, Settings]
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import DATABASE, SOURCE, PgWorld, open_world, query
+from tests.support.setups.postgres_backup import DATABASE, SOURCE, ArchivedPostgres, open_world, query
 from tiering import errors
 from tiering.backup import api
 from tiering.backup.interface import RestoreRequest, StoreBackups
@@ -27,7 +27,7 @@ PRODUCTION, STAGING = set(range(5)), {100}
 
 
 @pytest.fixture
-def worlds() -> Iterator[tuple[PgWorld, PgWorld]]:
+def worlds() -> Iterator[tuple[ArchivedPostgres, ArchivedPostgres]]:
     directory = Path(tempfile.mkdtemp(prefix="tiering-two-"))
     for name in ("", "bucket", "production", "staging"):
         (directory / name).mkdir(exist_ok=True)
@@ -39,7 +39,9 @@ def worlds() -> Iterator[tuple[PgWorld, PgWorld]]:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def rows(world: PgWorld, to: str = "latest", backup_id: str | None = None, backups: StoreBackups | None = None) -> set:
+def rows(
+    world: ArchivedPostgres, to: str = "latest", backup_id: str | None = None, backups: StoreBackups | None = None
+) -> set:
     with world.scratch.directory() as private:
         request = RestoreRequest(to, str(private / "data"), datetime.now(UTC), backup_id=backup_id)
         (backups or world.backups).restore(request)
@@ -47,7 +49,7 @@ def rows(world: PgWorld, to: str = "latest", backup_id: str | None = None, backu
             return {row for (row,) in query(server.url(DATABASE).get_secret_value(), "SELECT id FROM entries")}
 
 
-def test_one_backup_of_a_staging_cluster_hides_nothing(worlds: tuple[PgWorld, PgWorld]) -> None:
+def test_one_backup_of_a_staging_cluster_hides_nothing(worlds: tuple[ArchivedPostgres, ArchivedPostgres]) -> None:
     production, staging = worlds
     with production.streaming() as receiver:
         own = production.backup()
@@ -75,7 +77,7 @@ def test_one_backup_of_a_staging_cluster_hides_nothing(worlds: tuple[PgWorld, Pg
 
 
 def test_latest_is_refused_until_a_newer_cluster_is_named_or_confirmed(
-    worlds: tuple[PgWorld, PgWorld], tmp_path: Path
+    worlds: tuple[ArchivedPostgres, ArchivedPostgres], tmp_path: Path
 ) -> None:
     production, newcomer = worlds
     with production.streaming() as receiver:

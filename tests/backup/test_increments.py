@@ -13,7 +13,7 @@ import psycopg2
 import pytest
 
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import DATABASE, MEMORY, PgWorld, open_world
+from tests.support.setups.postgres_backup import DATABASE, MEMORY, ArchivedPostgres, open_world
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.stores.postgres.incremental import SentBlocks, regrown_blocks
 from tiering.errors import CorruptCopy
@@ -25,7 +25,7 @@ LIMIT, BLOCK = True, False
 
 
 @pytest.fixture
-def world() -> Iterator[PgWorld]:
+def world() -> Iterator[ArchivedPostgres]:
     """Use a file system that lists the newest file first, if available: there the server bug always occurs."""
     ground = Path(tempfile.mkdtemp(prefix="tiering-inc-", dir=MEMORY))
     ground.chmod(0o711)
@@ -36,7 +36,7 @@ def world() -> Iterator[PgWorld]:
     shutil.rmtree(ground, ignore_errors=True)
 
 
-def fill(world: PgWorld, first: int, count: int) -> None:
+def fill(world: ArchivedPostgres, first: int, count: int) -> None:
     world.execute(
         "INSERT INTO shrinks SELECT n, repeat('x', 1000) FROM generate_series(%s, %s) n", first, count + first - 1
     )
@@ -44,7 +44,7 @@ def fill(world: PgWorld, first: int, count: int) -> None:
 
 
 @pytest.mark.slow
-def test_truncated_and_regrown_table_is_restored_exactly(world: PgWorld) -> None:
+def test_truncated_and_regrown_table_is_restored_exactly(world: ArchivedPostgres) -> None:
     world.execute("CREATE TABLE shrinks (id int, filler text)")
     fill(world, 0, 700)
     full = world.backup()
@@ -66,7 +66,7 @@ def test_truncated_and_regrown_table_is_restored_exactly(world: PgWorld) -> None
     assert [row for (row,) in rows] == [*range(100), *range(1000, 1300)]
 
 
-def test_ordinary_incremental_backup_is_checked_and_kept(world: PgWorld) -> None:
+def test_ordinary_incremental_backup_is_checked_and_kept(world: ArchivedPostgres) -> None:
     full = world.backup()
     world.insert(0, 3)
     taken = world.backup(BackupKind.INCREMENTAL)

@@ -17,7 +17,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import DATABASE, SOURCE, PgWorld, open_world, query
+from tests.support.setups.postgres_backup import DATABASE, SOURCE, ArchivedPostgres, open_world, query
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.interface import RestoreRequest
@@ -41,7 +41,7 @@ def ground() -> Iterator[Path]:
 
 
 @pytest.fixture
-def world(ground: Path) -> Iterator[PgWorld]:
+def world(ground: Path) -> Iterator[ArchivedPostgres]:
     with open_world(ground, DirectoryObjects(new_directory(ground / "bucket"))) as opened:
         yield opened
 
@@ -53,7 +53,7 @@ def new_directory(path: Path) -> Path:
 
 
 @contextmanager
-def started(world: PgWorld, data: Path) -> Iterator[str]:
+def started(world: ArchivedPostgres, data: Path) -> Iterator[str]:
     """Start a restored directory as the guide does, with only another port, and yield its URL."""
     chown_to_nobody([data, *data.rglob("*")])
     port, log = choose_port(set()), data.with_suffix(".log")
@@ -74,7 +74,7 @@ def started(world: PgWorld, data: Path) -> Iterator[str]:
         stop(process, signal.SIGINT, 60.0)
 
 
-def side_copy(world: PgWorld, into: Path, to: str = "latest") -> str:
+def side_copy(world: ArchivedPostgres, into: Path, to: str = "latest") -> str:
     return world.backups.restore(RestoreRequest(to, str(into), datetime.now(UTC), is_side_copy=True))
 
 
@@ -82,7 +82,7 @@ def digests(directory: Path) -> dict[Path, str]:
     return {file: hashlib.sha256(file.read_bytes()).hexdigest() for file in directory.rglob("*") if file.is_file()}
 
 
-def fill_tablespace(world: PgWorld, location: Path) -> datetime:
+def fill_tablespace(world: ArchivedPostgres, location: Path) -> datetime:
     """Create a tablespace with a table, and return a time at which its balances were 100. Afterwards they are 200."""
     world.execute(f"CREATE TABLESPACE big LOCATION '{new_directory(location)}'")
     world.execute("CREATE TABLE accounts (id int, balance int) TABLESPACE big")
@@ -94,7 +94,9 @@ def fill_tablespace(world: PgWorld, location: Path) -> datetime:
     return at
 
 
-def test_a_tablespace_created_after_the_backup_is_restored_inside_the_directory(world: PgWorld, ground: Path) -> None:
+def test_a_tablespace_created_after_the_backup_is_restored_inside_the_directory(
+    world: ArchivedPostgres, ground: Path
+) -> None:
     with world.streaming() as receiver:
         world.backup()
         at = fill_tablespace(world, ground / "big")
@@ -113,7 +115,9 @@ def test_a_tablespace_created_after_the_backup_is_restored_inside_the_directory(
 
 
 @pytest.mark.slow
-def test_a_recovered_primary_has_the_tablespace_and_can_be_restored_again(world: PgWorld, ground: Path) -> None:
+def test_a_recovered_primary_has_the_tablespace_and_can_be_restored_again(
+    world: ArchivedPostgres, ground: Path
+) -> None:
     """The record spans two segments, and the new timeline repeats only the second."""
     location = ground / ("long" * 50) / ("name" * 30)
     with world.streaming() as receiver:
@@ -140,7 +144,7 @@ def test_a_recovered_primary_has_the_tablespace_and_can_be_restored_again(world:
     assert digests(location) == before
 
 
-def advance_to_end_of_segment(world: PgWorld, left_bytes: int) -> None:
+def advance_to_end_of_segment(world: ArchivedPostgres, left_bytes: int) -> None:
     while True:
         position = lsn_number(str(world.execute("SELECT pg_current_wal_insert_lsn()::text")[0][0]))
         excess = -position % SEGMENT_BYTES - left_bytes
@@ -150,7 +154,7 @@ def advance_to_end_of_segment(world: PgWorld, left_bytes: int) -> None:
         world.execute("SELECT pg_logical_emit_message(false, 'x', repeat('x', %s))", max(0, size))
 
 
-def creations(world: PgWorld) -> list[int]:
+def creations(world: ArchivedPostgres) -> list[int]:
     """Ask pg_waldump where the CREATE TABLESPACE records of the last two segments are."""
     last = str(world.execute("SELECT pg_walfile_name(pg_current_wal_lsn())")[0][0])
     words = [world.tools.program("pg_waldump"), "-p", world.data / "pg_wal", "-r", "Tablespace"]
@@ -160,7 +164,7 @@ def creations(world: PgWorld) -> list[int]:
 
 
 @pytest.mark.slow
-def test_restore_command_refuses_wal_that_links_to_a_tablespace_in_use(world: PgWorld, ground: Path) -> None:
+def test_restore_command_refuses_wal_that_links_to_a_tablespace_in_use(world: ArchivedPostgres, ground: Path) -> None:
     with world.streaming() as receiver:
         world.backup()
         fill_tablespace(world, ground / "big")
@@ -179,7 +183,7 @@ def test_restore_command_refuses_wal_that_links_to_a_tablespace_in_use(world: Pg
 
 
 @pytest.mark.slow
-def test_only_a_server_that_replaces_the_primary_runs_its_subscriptions(world: PgWorld, ground: Path) -> None:
+def test_only_a_server_that_replaces_the_primary_runs_its_subscriptions(world: ArchivedPostgres, ground: Path) -> None:
     with Stack(ground / "publisher", services={"postgres"}) as other:
         publisher = other.postgres.url(DATABASE)
         query(publisher, "ALTER SYSTEM SET wal_level = logical")
@@ -220,7 +224,7 @@ def test_only_a_server_that_replaces_the_primary_runs_its_subscriptions(world: P
 
 
 @pytest.mark.slow
-def test_paths_and_commands_of_the_original_configuration_are_not_used(world: PgWorld, ground: Path) -> None:
+def test_paths_and_commands_of_the_original_configuration_are_not_used(world: ArchivedPostgres, ground: Path) -> None:
     outside = new_directory(ground / "outside")
     (ground / "site.conf").write_text(f"data_directory = '{world.data}'\n")
     with (world.data / "postgresql.conf").open("a") as file:

@@ -19,7 +19,7 @@ from pydantic import SecretStr
 
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, mirror
 from tiering.backup.lake import restore as restore_lake
@@ -46,48 +46,48 @@ def catalogue(tmp_path: Path) -> Catalogue:
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with cold_world(fresh_settings) as opened:
         yield opened
 
 
 @contextmanager
-def cold_world(settings: Settings) -> Iterator[World]:
+def cold_world(settings: Settings) -> Iterator[InstalledTable]:
     with open_world(settings) as opened:
         opened.insert_day(days_ago(1))
         cool(opened, OLD)
         yield opened
 
 
-def cool(world: World, day: datetime) -> None:
+def cool(world: InstalledTable, day: datetime) -> None:
     world.insert_day(day)
     world.run(Transition.HOT_TO_WARM)
     assert world.run(Transition.WARM_TO_COLD)
 
 
-def take(catalogue: Catalogue, world: World) -> Backup:
+def take(catalogue: Catalogue, world: InstalledTable) -> Backup:
     buckets = {"lake": world.stores.objects, "files": world.stores.files}
     names = {"lake": world.stores.objects.bucket, "files": world.stores.files.bucket}
     pointed = partial(lake_walk.pointers, world.stores.warm)
     return backup_lake.backup(catalogue, buckets, pointed, datetime.now(UTC), names=names)
 
 
-def restore(catalogue: Catalogue, world: World, *, is_approved: bool = False) -> restore_lake.RestoredLake:
+def restore(catalogue: Catalogue, world: InstalledTable, *, is_approved: bool = False) -> restore_lake.RestoredLake:
     return restore_lake.restore(catalogue, world.stores.warm, world.stores.objects, is_approved=is_approved)
 
 
-def data_keys(world: World) -> list[str]:
+def data_keys(world: InstalledTable) -> list[str]:
     return [stat.key for stat in world.stores.objects.list("lake/")]
 
 
-def is_sound(world: World) -> bool:
+def is_sound(world: InstalledTable) -> bool:
     """Return whether a restored lake needs no repair, and passes `fsck` once the restore has been acknowledged."""
     done = reconcile(world.stores, world.now, "test", reapply)
     assert (done.repairs, done.losses) == ((), ())
     return not [one for one in fsck(world.stores, world.now, deep=True).findings if not one.is_note]
 
 
-def test_lost_bucket_is_restored_to_match_its_catalog(catalogue: Catalogue, world: World) -> None:
+def test_lost_bucket_is_restored_to_match_its_catalog(catalogue: Catalogue, world: InstalledTable) -> None:
     first = take(catalogue, world)
     cool(world, OLDER)
     second = take(catalogue, world)
@@ -108,7 +108,7 @@ def test_lost_bucket_is_restored_to_match_its_catalog(catalogue: Catalogue, worl
 
 
 @pytest.mark.slow
-def test_surviving_objects_are_used_and_overwriting_needs_approval(catalogue: Catalogue, world: World) -> None:
+def test_surviving_objects_are_used_and_overwriting_needs_approval(catalogue: Catalogue, world: InstalledTable) -> None:
     cool(world, OLDER)
     take(catalogue, world)
     expected, objects = world.rows(), world.stores.objects
@@ -126,7 +126,7 @@ def test_surviving_objects_are_used_and_overwriting_needs_approval(catalogue: Ca
 
 
 @pytest.mark.slow
-def test_one_unrecoverable_object_refuses_the_whole_restore(catalogue: Catalogue, world: World) -> None:
+def test_one_unrecoverable_object_refuses_the_whole_restore(catalogue: Catalogue, world: InstalledTable) -> None:
     take(catalogue, world)
     cool(world, OLDER)
     objects = world.stores.objects
@@ -138,7 +138,7 @@ def test_one_unrecoverable_object_refuses_the_whole_restore(catalogue: Catalogue
 
 
 @pytest.mark.slow
-def test_corrupt_copy_is_detected_and_copied_again(catalogue: Catalogue, world: World, tmp_path: Path) -> None:
+def test_corrupt_copy_is_detected_and_copied_again(catalogue: Catalogue, world: InstalledTable, tmp_path: Path) -> None:
     first = take(catalogue, world)
     for stored in first.objects[1:]:
         path = tmp_path / "bucket" / stored.name
@@ -158,7 +158,9 @@ def test_corrupt_copy_is_detected_and_copied_again(catalogue: Catalogue, world: 
 
 
 @pytest.mark.slow
-def test_buckets_are_restored_to_another_object_store(catalogue: Catalogue, world: World, tmp_path: Path) -> None:
+def test_buckets_are_restored_to_another_object_store(
+    catalogue: Catalogue, world: InstalledTable, tmp_path: Path
+) -> None:
     files = world.stores.files
     files.put_new("charts/a.png", io.BytesIO(b"chart"), 5, hashlib.sha256(b"chart").hexdigest())
     backup = take(catalogue, world)
@@ -180,7 +182,7 @@ def test_buckets_are_restored_to_another_object_store(catalogue: Catalogue, worl
 
 
 @pytest.mark.slow
-def test_an_expiry_waits_for_a_backup_of_the_lake(catalogue: Catalogue, world: World) -> None:
+def test_an_expiry_waits_for_a_backup_of_the_lake(catalogue: Catalogue, world: InstalledTable) -> None:
     """A backup from before the unit went cold does not count, and neither does one that failed its test restore."""
     waiting = replace(world.dataset, wait_for_backup=True)
     far = world.now + timedelta(days=3653)

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.servers.older_postgres import MAJORS, older_postgres
-from tests.support.setups.postgres_backup import KEY, MEMORY, PgWorld
+from tests.support.setups.postgres_backup import KEY, MEMORY, ArchivedPostgres
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind, parse_target
@@ -25,14 +25,14 @@ from tiering.model.backup import BackupKind, BackupState
 pytestmark = pytest.mark.slow
 
 
-def world_of(url: Callable[[str], str], bucket: Path) -> PgWorld:
+def world_of(url: Callable[[str], str], bucket: Path) -> ArchivedPostgres:
     catalogue = Catalogue(Vault(DirectoryObjects(bucket), Keyring(KEY)))
     scratch = LocalScratchPostgres(MEMORY, find_programs=find_programs)
-    return PgWorld(SimpleNamespace(postgres=SimpleNamespace(url=url, bin=None)), catalogue, scratch)
+    return ArchivedPostgres(SimpleNamespace(postgres=SimpleNamespace(url=url, bin=None)), catalogue, scratch)
 
 
 @pytest.fixture(scope="module", params=MAJORS)
-def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PgWorld]:
+def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ArchivedPostgres]:
     with older_postgres(request.param, MEMORY) as url:
         found = world_of(url, tmp_path_factory.mktemp("bucket"))
         found.execute("CREATE TABLE entries (id bigint PRIMARY KEY, made timestamptz DEFAULT clock_timestamp())")
@@ -41,7 +41,7 @@ def world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         yield found
 
 
-def test_a_backup_is_proven_and_restored_to_the_row(world: PgWorld) -> None:
+def test_a_backup_is_proven_and_restored_to_the_row(world: ArchivedPostgres) -> None:
     with world.streaming() as receiver:
         world.insert(0, 10)
         backup = world.backup()
@@ -53,7 +53,7 @@ def test_a_backup_is_proven_and_restored_to_the_row(world: PgWorld) -> None:
     assert world.rows_at(parse_target(entries[4].at.isoformat())) == set(range(15))
 
 
-def test_incremental_backup_is_refused_where_the_server_cannot_take_one(world: PgWorld) -> None:
+def test_incremental_backup_is_refused_where_the_server_cannot_take_one(world: ArchivedPostgres) -> None:
     with pytest.raises(errors.PermanentError, match=r"added in 17|summarize_wal, which is off"):
         world.backup(BackupKind.INCREMENTAL)
 

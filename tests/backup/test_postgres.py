@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import KEY, OTHER_KEY, SOURCE, Entry, PgWorld, open_world
+from tests.support.setups.postgres_backup import KEY, OTHER_KEY, SOURCE, ArchivedPostgres, Entry, open_world
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
@@ -42,7 +42,7 @@ LATEST = RecoveryTarget(TargetKind.LATEST)
 class History:
     """A server with two backups, and with writes before, between and after them."""
 
-    world: PgWorld
+    world: ArchivedPostgres
     bucket: Path
     full: Backup
     increment: Backup
@@ -239,7 +239,9 @@ def test_outage_at_any_read_fails_the_restore(history: History, ground: Path) ->
 def test_wal_gap_never_shortens_a_recovery_and_triggers_a_full_backup(history: History, ground: Path) -> None:
     copy = ground / "holed"
     shutil.copytree(history.bucket, copy)
-    world = PgWorld(history.world.stack, Catalogue(Vault(DirectoryObjects(copy), Keyring(KEY))), LocalScratchPostgres())
+    world = ArchivedPostgres(
+        history.world.stack, Catalogue(Vault(DirectoryObjects(copy), Keyring(KEY))), LocalScratchPostgres()
+    )
     after = [one for one in world.catalogue.logs(StoreName.POSTGRESQL, SOURCE) if one.ends > history.increment.ends]
     victim = after[len(after) // 2]
     (copy / victim.stored.name).unlink()
@@ -349,7 +351,7 @@ def test_lost_machine_is_restored_from_the_bucket_and_archiving_continues() -> N
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def lose_twice(world: PgWorld) -> None:
+def lose_twice(world: ArchivedPostgres) -> None:
     expected: set[int] = set()
     for life, is_synchronous in enumerate((True, False), start=1):
         with world.streaming() as receiver:
@@ -384,7 +386,7 @@ def lose_twice(world: PgWorld) -> None:
         world.restore(LATEST, private / "data")
 
 
-def lose_slot(world: PgWorld) -> None:
+def lose_slot(world: ArchivedPostgres) -> None:
     """Drop the slot, and make the server recycle WAL that was not archived."""
     name = str(world.execute("SELECT pg_walfile_name(pg_current_wal_lsn())")[0][0])
     WalServer(world.url).drop_slot("tiering")

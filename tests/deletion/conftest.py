@@ -2,17 +2,17 @@
 
 import pytest
 
-from tests.deletion.notes import Notes
+from tests.deletion.notes import NotesInstallation
 
 
 @pytest.fixture
 def site(fresh_settings, tmp_path):
-    return Notes.create(fresh_settings, tmp_path)
+    return NotesInstallation.create(fresh_settings, tmp_path)
 
 
 @pytest.fixture
 def two_databases(fresh_two_database_settings, tmp_path):
-    return Notes.create(fresh_two_database_settings, tmp_path)
+    return NotesInstallation.create(fresh_two_database_settings, tmp_path)
 
 
 @pytest.fixture(params=["site", "two_databases"])

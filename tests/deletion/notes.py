@@ -37,7 +37,7 @@ def unit_of(dataset, age):
     return f"{dataset}/{time_of(age):%F}"
 
 
-class Notes(Installation):
+class NotesInstallation(Installation):
     """Each person has at most one note per day. `expected` maps a dataset to (person, age) → note."""
 
     @classmethod

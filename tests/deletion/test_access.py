@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.deletion.notes import COLD, DATASETS, DOCUMENTS, HOT, TABLE, WARM, Notes, time_of
+from tests.deletion.notes import COLD, DATASETS, DOCUMENTS, HOT, TABLE, WARM, NotesInstallation, time_of
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import LATEST, open_sync_access
@@ -39,7 +39,7 @@ def test_a_range_and_where_choose_the_rows(site, dataset):
 
 
 def test_the_cache_follows_a_delete_and_its_undo(fresh_settings, redis_url, tmp_path):
-    site = Notes.create(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path)
+    site = NotesInstallation.create(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path)
     site.fill(TABLE, (HOT, WARM))
     with client_of(site) as access:
         key = LATEST.key(TABLE, "anna")

@@ -45,7 +45,7 @@ def instants(day: datetime) -> list[datetime]:
     return [datetime.combine(day, at, UTC) for at in TIMES]
 
 
-class Story:
+class DemoSimulation:
     """A simulation of the demo's units: where the real planner puts each one, wave after wave."""
 
     def __init__(self, now: datetime) -> None:
@@ -127,7 +127,7 @@ def _moved(dataset: Dataset, home: Residence, move: Move, newest: datetime) -> d
 
 def check_story(now: datetime) -> None:
     """Simulate the whole demo at an instant, and check its expectations."""
-    story = Story(now)
+    story = DemoSimulation(now)
     expected = story.expected
     story.spoiled = (expected.bad_bars, expected.bad_news)
     story.change(expected.held, hold="a case")

@@ -23,7 +23,14 @@ from deployments.runs import reconcile
 from deployments.runtime import bringup
 from tests.deployments.projects import PROTECTED, SETTINGS
 from tests.support.servers.prefect_server import serve
-from tests.support.servers.shared_prefect import LOGIN, Shared, add_deployment, add_other_project, add_run, add_secret
+from tests.support.servers.shared_prefect import (
+    LOGIN,
+    SharedPrefectServer,
+    add_deployment,
+    add_other_project,
+    add_run,
+    add_secret,
+)
 from tests.support.setups.flow_runs import PROJECT, environment
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
@@ -83,7 +90,7 @@ def server(stack):
         del client["PREFECT_API_SSL_CERT_FILE"]
         with closing(PrefectServer(client)) as api:
             add_secret(api, "notify", "json://hook-token@127.0.0.1:9")
-            yield Shared(api, client, add_other_project(api))
+            yield SharedPrefectServer(api, client, add_other_project(api))
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.flow.runs import Api
+from benchmarks.flow.runs import PrefectApiClient
 from tiering.embedded import Stack
 from tiering.embedded.processes import find_descendants
 from tiering.embedded.state import StackState
@@ -47,7 +47,7 @@ def _places(stack: Stack) -> Iterator[tuple[str, bytes, tuple[str, ...]]]:
     for path in stack.directory.rglob("*"):
         if path.is_file() and ("logs" in path.parts or path.suffix in (".log", ".txt")):
             yield str(path), path.read_bytes(), ()
-    api = Api.of(stack)
+    api = PrefectApiClient.of(stack)
     for kind in ANSWERS:
         yield f"Prefect's {kind}", json.dumps(api.post(f"/{kind}/filter", limit=200)).encode(), ()
     yield "Prefect's settings", json.dumps(api.get("/admin/settings")).encode(), ()

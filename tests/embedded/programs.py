@@ -19,7 +19,7 @@ from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres, fetch
 
 
-class Programs:
+class StoreClients:
     """Counts the operations on each store, and records failures other than a briefly unavailable server."""
 
     def __init__(self) -> None:
@@ -55,9 +55,9 @@ class Programs:
 
 
 @contextmanager
-def running_programs(env_file: Path) -> Iterator[Programs]:
+def running_programs(env_file: Path) -> Iterator[StoreClients]:
     """Start them all."""
-    settings, programs = load_settings(env_file), Programs()
+    settings, programs = load_settings(env_file), StoreClients()
     assert settings.hot_mongo_url
     hot, documents = Postgres(settings.hot_pg_url, "hot"), MongoDatabase(settings.hot_mongo_url, "hot")
     keys = settings.s3_access_key, settings.s3_secret_key

@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.flow.runs import Api
+from benchmarks.flow.runs import PrefectApiClient
 from deployments.runtime import bringup
 from tests.embedded.canary import cores, leaks, secrets_of
 from tests.embedded.programs import running_programs
@@ -86,7 +86,7 @@ def project() -> Iterator[Path]:
 
 
 def _request(project: Path, path: str, method: str = "POST", **body: object) -> Any:
-    return Api.of(Stack(project / ".stack")).ask(method, path, body)
+    return PrefectApiClient.of(Stack(project / ".stack")).ask(method, path, body)
 
 
 def _run(project: Path, *more: str) -> subprocess.CompletedProcess[str]:
@@ -212,7 +212,7 @@ def test_all_secrets_rotate_while_applications_keep_working(project: Path, tmp_p
     command = [sys.executable, "-m", "tiering.cli"]
     subprocess.run([*command, "install"], cwd=project, capture_output=True, check=True)
     stack, old_file = Stack(project / ".stack"), tmp_path / "old.env"
-    former = Api.of(stack)
+    former = PrefectApiClient.of(stack)
     old_file.write_bytes((project / ".env").read_bytes())
     old_secrets = secrets_of(stack.state)
     with running_programs(project / ".env") as programs:
@@ -242,7 +242,7 @@ def test_all_secrets_rotate_while_applications_keep_working(project: Path, tmp_p
     with pytest.raises(errors.AccessDenied):
         list(S3Objects(settings.s3_url, settings.files_bucket, *keys, settings.s3_region).list(""))
     with pytest.raises(urllib.error.HTTPError, match="401"):
-        replace(Api.of(stack), login=former.login).get("/admin/settings")
+        replace(PrefectApiClient.of(stack), login=former.login).get("/admin/settings")
     before, after = (RecoverySettings(_env_file=file) for file in (old_file, project / ".env"))  # type: ignore[call-arg]
     assert after.backup_key.get_secret_value().endswith(f",{before.backup_key.get_secret_value()}"), (
         "old backups can still be decrypted"

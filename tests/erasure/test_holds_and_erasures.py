@@ -9,7 +9,7 @@ from tests.support.people import (
     OTHER,
     PERSON,
     WEST,
-    West,
+    MirrorRegion,
     add_activity,
     contents,
     erase,
@@ -22,7 +22,7 @@ from tests.support.setups.installation import NOW, days_ago
 
 @pytest.fixture
 def west(site):
-    with closing(West(site)) as region:
+    with closing(MirrorRegion(site)) as region:
         yield region
 
 

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 from botocore.exceptions import ClientError
 
-from tests.support.setups.personal_data import PERSON, People, open_people
+from tests.support.setups.personal_data import PERSON, PersonalDatasets, open_people
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase
@@ -25,7 +25,7 @@ WHO = DataSubject(PERSON)
 
 
 @pytest.fixture
-def people(fresh_settings: Settings) -> Iterator[People]:
+def people(fresh_settings: Settings) -> Iterator[PersonalDatasets]:
     with open_people(fresh_settings, lock=True) as opened:
         for days in (0, 500):
             opened.insert(days_ago(days), 5, dataset="audit_log")
@@ -35,12 +35,12 @@ def people(fresh_settings: Settings) -> Iterator[People]:
         yield opened
 
 
-def cold(people: People) -> UnitRecord:
+def cold(people: PersonalDatasets) -> UnitRecord:
     return next(r for r in people.stores.ledger.units("audit_log") if r.tier is Tier.COLD)
 
 
 @pytest.mark.slow
-def test_a_locked_object_can_be_neither_deleted_nor_overwritten(people: People) -> None:
+def test_a_locked_object_can_be_neither_deleted_nor_overwritten(people: PersonalDatasets) -> None:
     record, objects = cold(people), people.stores.objects
     key, client = people.stores.key(record.location), objects._client
     retention = people.audit_log.policy.retention
@@ -64,7 +64,7 @@ def test_a_locked_object_can_be_neither_deleted_nor_overwritten(people: People) 
 
 
 @pytest.mark.slow
-def test_superseded_locked_file_is_kept_until_the_lock_expires(people: People) -> None:
+def test_superseded_locked_file_is_kept_until_the_lock_expires(people: PersonalDatasets) -> None:
     old = cold(people)
     people.insert(days_ago(500), 9, dataset="audit_log")
     people.run(people.audit_log)
@@ -89,7 +89,7 @@ def test_a_bucket_without_locks_is_refused_for_locked_datasets(fresh_settings: S
         assert {r.tier for r in people.stores.ledger.units("audit_log")} == {Tier.WARM}
 
 
-def test_an_erasure_under_lock_is_refused_with_the_date(people: People) -> None:
+def test_an_erasure_under_lock_is_refused_with_the_date(people: PersonalDatasets) -> None:
     rows, before = people.persons_rows(), people.others()
     with pytest.raises(ErasureRefused, match="2030-02-07") as caught:
         erase(people.stores, WHO, "request 1", "test", NOW)

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.setups.personal_data import NEIGHBOUR, PERSON, People, fill, open_people
+from tests.support.setups.personal_data import NEIGHBOUR, PERSON, PersonalDatasets, fill, open_people
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase, plan_erasure, verify
@@ -25,12 +25,12 @@ WHO = DataSubject(PERSON)
 
 
 @pytest.fixture
-def people(fresh_settings: Settings) -> Iterator[People]:
+def people(fresh_settings: Settings) -> Iterator[PersonalDatasets]:
     with open_people(fresh_settings) as opened:
         yield opened
 
 
-def test_one_of_many_is_erased_from_every_tier(people: People) -> None:
+def test_one_of_many_is_erased_from_every_tier(people: PersonalDatasets) -> None:
     fill(people)
     plan = plan_erasure(people.stores, WHO)
     schemas = {item.place.split(".")[0].split("/")[0] for item in plan.found}
@@ -67,7 +67,7 @@ def test_erasure_with_separate_hot_and_warm_databases(fresh_two_database_setting
 
 
 @pytest.mark.slow
-def test_unknown_person_gets_an_empty_certificate(people: People) -> None:
+def test_unknown_person_gets_an_empty_certificate(people: PersonalDatasets) -> None:
     people.insert(days_ago(40))
     people.run()
     certificate = erase(people.stores, DataSubject("user-none"), "request 18", "test", NOW)
@@ -76,7 +76,7 @@ def test_unknown_person_gets_an_empty_certificate(people: People) -> None:
 
 
 @pytest.mark.slow
-def test_erasing_the_only_person_removes_the_unit(people: People) -> None:
+def test_erasing_the_only_person_removes_the_unit(people: PersonalDatasets) -> None:
     """An emptied unit is removed. Later rows for it are hot, and move again."""
     for days in (0, 40, 800):
         people.insert(days_ago(days), users=1)
@@ -94,7 +94,7 @@ def test_erasing_the_only_person_removes_the_unit(people: People) -> None:
 
 
 @pytest.mark.slow
-def test_legal_hold_blocks_the_erasure_before_any_change(people: People) -> None:
+def test_legal_hold_blocks_the_erasure_before_any_change(people: PersonalDatasets) -> None:
     fill(people)
     people.stores.ledger.place_hold("user_activity", days_ago(40), "case 9", "lawyer")
     rows = people.persons_rows()
@@ -115,7 +115,7 @@ def test_legal_hold_blocks_the_erasure_before_any_change(people: People) -> None
 
 
 @pytest.mark.slow
-def test_unfinished_moves_are_redone_without_the_person(people: People) -> None:
+def test_unfinished_moves_are_redone_without_the_person(people: PersonalDatasets) -> None:
     fill(people)
     people.insert(days_ago(50))
     people.insert(days_ago(900))
@@ -136,7 +136,7 @@ def test_unfinished_moves_are_redone_without_the_person(people: People) -> None:
 
 
 @pytest.mark.slow
-def test_erasure_waits_for_a_running_move(people: People) -> None:
+def test_erasure_waits_for_a_running_move(people: PersonalDatasets) -> None:
     people.insert(days_ago(0))
     people.insert(days_ago(40))
     (move_id,) = people.world(people.activity).begin(Transition.HOT_TO_WARM)
@@ -147,7 +147,7 @@ def test_erasure_waits_for_a_running_move(people: People) -> None:
 
 
 @pytest.mark.slow
-def test_ledger_does_not_contain_the_name(people: People) -> None:
+def test_ledger_does_not_contain_the_name(people: PersonalDatasets) -> None:
     people.insert(days_ago(40))
     people.run()
     erase(people.stores, WHO, "request 23", "test", NOW)
@@ -159,7 +159,7 @@ def test_ledger_does_not_contain_the_name(people: People) -> None:
 
 
 @pytest.mark.slow
-def test_short_name_does_not_match_longer_names(people: People) -> None:
+def test_short_name_does_not_match_longer_names(people: PersonalDatasets) -> None:
     people.insert(days_ago(0))
     people.insert(days_ago(40))
     people.insert(days_ago(800))
@@ -180,13 +180,13 @@ def test_short_name_does_not_match_longer_names(people: People) -> None:
     assert "12" not in left
 
 
-def test_only_one_erasure_at_a_time(people: People) -> None:
+def test_only_one_erasure_at_a_time(people: PersonalDatasets) -> None:
     with people.stores.warm.exclusive("erase", "a person", ""), pytest.raises(errors.LeaseHeld):
         erase(people.stores, WHO, "request 25", "test", NOW)
 
 
 @pytest.mark.slow
-def test_second_run_erases_concurrently_written_rows(people: People) -> None:
+def test_second_run_erases_concurrently_written_rows(people: PersonalDatasets) -> None:
     for days in (0, 40, 800):
         people.insert(days_ago(days), users=20)
     people.run()

@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.faults import mover
 from tests.faults.coverage import Coverage, Kind
 from tests.faults.mover import Job, Outcome
-from tests.faults.ports import Ground, GroundKind
+from tests.faults.ports import FaultTarget, GroundKind
 from tests.faults.verdict import Verdict
 from tests.support.fakes import AFTER
 from tiering.embedded import Stack
@@ -172,7 +172,7 @@ class Campaign:
 class Round:
     """The kills on one ground."""
 
-    def __init__(self, campaign: Campaign, ground: Ground, kind: GroundKind) -> None:
+    def __init__(self, campaign: Campaign, ground: FaultTarget, kind: GroundKind) -> None:
         self.campaign, self.ground, self.mode = campaign, ground, kind.mode
         self.all_outages, self.works = kind.outages, kind.works
         self.dice, self.coverage = campaign.dice, campaign.coverage

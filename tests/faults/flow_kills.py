@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from benchmarks.flow.runs import Api, install_history
+from benchmarks.flow.runs import PrefectApiClient, install_history
 from deployments.demo import data as history
 from deployments.runs import reconcile
 from deployments.runtime import bringup
@@ -87,7 +87,7 @@ class Outcome:
 class Killing(ABC):
     """Keeps some deployments running at all times and kills the processes that execute them."""
 
-    api: Api
+    api: PrefectApiClient
     weights: Mapping[str, int]
     is_sample = False
     at_once = 4
@@ -188,7 +188,7 @@ class Campaign(Killing):
         self.stack.state.port(bringup.SERVER)
         bringup.up(self.stack.directory, self.project, guarded=False)
         self.note_worker()
-        self.api = Api.of(self.stack)
+        self.api = PrefectApiClient.of(self.stack)
 
     def note_worker(self) -> None:
         """Record the worker's three processes (command, keeper and fork) before any run exists."""

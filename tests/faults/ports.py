@@ -22,7 +22,7 @@ Send = Callable[[Job], Outcome]
 """Runs a mover on a job without killing it, and returns how it ended."""
 
 
-class Ground(Protocol):
+class FaultTarget(Protocol):
     """Fresh stores filled with one dataset's units, with concurrent writers and an oracle for the result.
 
     Attributes:
@@ -70,7 +70,7 @@ class GroundKind:
     Attributes:
         mode: its name.
         works: what movers do there, and how often to kill them at random at it, relative to the others.
-        outages: what may happen to its servers, for `Ground.strike_outage`.
+        outages: what may happen to its servers, for `FaultTarget.strike_outage`.
         share: of a sample's kills on each ground, relative to the others; 0: on this one none.
         open: make one from the stack, a directory, a seed, and the kills to be made per work.
     """
@@ -78,5 +78,5 @@ class GroundKind:
     mode: str
     works: Mapping[str, int]
     outages: tuple[str, ...]
-    open: Callable[[Stack, Path, int, Mapping[str, int]], AbstractContextManager[Ground]]
+    open: Callable[[Stack, Path, int, Mapping[str, int]], AbstractContextManager[FaultTarget]]
     share: float = 1.0

@@ -71,7 +71,7 @@ for name in {(bringup.SERVER, bringup.MONITOR)}: state.StackState(pathlib.Path(s
 """Any ports but those of `make up`. A process claims the ports that it chooses until it exits."""
 
 
-class CrashSite(Installation):
+class CrashableInstallation(Installation):
     """A project with its own stack, which is operated through `tiering` and Prefect's API."""
 
     def __init__(self, directory: Path, *, has_all_servers: bool = False) -> None:
@@ -197,10 +197,10 @@ class CrashSite(Installation):
 
 
 @contextmanager
-def installed(*, has_all_servers: bool = False) -> Iterator[CrashSite]:
+def installed(*, has_all_servers: bool = False) -> Iterator[CrashableInstallation]:
     """Start a new installation for the block."""
     with tempfile.TemporaryDirectory(prefix="tiering-cuts-") as directory:
-        site = CrashSite(Path(directory), has_all_servers=has_all_servers)
+        site = CrashableInstallation(Path(directory), has_all_servers=has_all_servers)
         try:
             site.run("up")
             site.install()
@@ -210,7 +210,7 @@ def installed(*, has_all_servers: bool = False) -> Iterator[CrashSite]:
             site.run("down")
 
 
-def cut_during(site: CrashSite, name: str, seconds: float) -> bool:
+def cut_during(site: CrashableInstallation, name: str, seconds: float) -> bool:
     """Cut the power some time into a run, and recover; return False if the run had ended by then."""
     if name in (TO_WARM, TO_COLD):
         site.add_old_days()
@@ -237,7 +237,7 @@ def cut_during(site: CrashSite, name: str, seconds: float) -> bool:
     return bool(ended == "CRASHED")
 
 
-def measure(site: CrashSite, name: str) -> float:
+def measure(site: CrashableInstallation, name: str) -> float:
     """Run a deployment undisturbed, and return how long it was running."""
     run = site.submit(name)
     site.complete(run)

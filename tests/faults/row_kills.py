@@ -23,10 +23,10 @@ import psycopg2
 from tests.faults.rows import OUT, merge
 from tests.history.kill import run_killed
 from tests.history.runner import say, shared_stack
-from tests.history.shared_world import SharedWorld
+from tests.history.shared_world import SharedServerEnvironment
 from tests.support.interrupts import run_interruptible
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import FAMILY, POLICY, TABLES, Shop, write_suite
+from tests.support.setups.shop import FAMILY, POLICY, TABLES, OrdersInstallation, write_suite
 
 COMPARED = {
     "orders": "number, customer, buyer, total, doubled, created_at::text",
@@ -78,9 +78,9 @@ def write(url, seed, may_write, is_over, count):
                     is_over.wait(dice.choice((0, 0.005, 0.03)))
 
 
-class ShopWorld(SharedWorld):
+class OrdersEnvironment(SharedServerEnvironment):
     def install(self):
-        self.site = Shop(self.site.directory)
+        self.site = OrdersInstallation(self.site.directory)
         for name, column in (("orders", "total"), ("events", "n")):
             write_suite(self.directory / f"{name}.json", column)
         policy = POLICY.replace("Shop.orders,", "Shop.orders, suite: orders.json,")
@@ -183,7 +183,10 @@ def carry_out(kills, seed):
     counts, dice = Counter(), random.Random(seed)
     with shared_stack() as stack:
         for is_one_database, wanted in ((True, kills // 2), (False, kills)):
-            with tempfile.TemporaryDirectory() as name, closing(ShopWorld(Path(name), stack, is_one_database)) as world:
+            with (
+                tempfile.TemporaryDirectory() as name,
+                closing(OrdersEnvironment(Path(name), stack, is_one_database)) as world,
+            ):
                 world.open()
                 campaign, names = (
                     Campaign(world, dice, counts, wanted),

@@ -17,7 +17,7 @@ from prefect.settings import (
 
 from tests.support.servers.prefect_server import serve
 from tests.support.setups.flow_runs import environment
-from tests.support.setups.table_dataset import World, open_world
+from tests.support.setups.table_dataset import InstalledTable, open_world
 from tiering.embedded import Stack
 from tiering.settings import Settings
 
@@ -46,7 +46,9 @@ def prefect(prefect_environment: dict[str, str]) -> Iterator[None]:
 
 
 @pytest.fixture
-def world(prefect: None, fresh_settings: Settings, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[World]:
+def world(
+    prefect: None, fresh_settings: Settings, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> Iterator[InstalledTable]:
     """Market data in an empty database, which the tasks find by the environment as they always do."""
     monkeypatch.chdir(tmp_path)  # where no .env of a developer's own stack is
     for name, value in environment(fresh_settings).items():

@@ -6,7 +6,7 @@ from typing import Any
 
 from prefect.client.orchestration import get_client
 
-from tests.support.setups.table_dataset import World
+from tests.support.setups.table_dataset import InstalledTable
 from tests.support.wait import wait_until
 from tiering.stores.postgres.connection import execute
 
@@ -51,7 +51,7 @@ def chain(**states: str) -> list[str]:
     return [f"{step}: {states.get(step, 'Completed')}" for step in ("seal", "check", "copy", "verify", "commit")]
 
 
-def at_state(world: World, state: str, when: str, action: str) -> None:
+def at_state(world: InstalledTable, state: str, when: str, action: str) -> None:
     """Make the server run a statement whenever a move that meets a condition is about to reach a state."""
     with world.stores.warm.transaction("arrange", "a trigger") as connection:
         execute(

@@ -25,7 +25,7 @@ from tests.support.servers.prefect_server import serve
 from tests.support.servers.receivers import http_receiver
 from tests.support.servers.shared_prefect import add_deployment
 from tests.support.setups.flow_runs import PROJECT, run
-from tests.support.setups.table_dataset import World, days_ago
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering.backup import api as backups
 from tiering.embedded import Stack
@@ -97,7 +97,7 @@ def project(prefect_environment: dict[str, str]) -> Iterator[PrefectProject]:
 
 
 @pytest.fixture
-def policy(world: World, project: PrefectProject, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def policy(world: InstalledTable, project: PrefectProject, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The shipped policy, with backups of the application's files alone."""
     (tmp_path / "files").mkdir()
     (tmp_path / "files" / "report.txt").write_text("text")
@@ -151,7 +151,7 @@ class WatchedMonitor:
 
 
 @contextmanager
-def watch(world: World, monkeypatch: pytest.MonkeyPatch) -> Iterator[WatchedMonitor]:
+def watch(world: InstalledTable, monkeypatch: pytest.MonkeyPatch) -> Iterator[WatchedMonitor]:
     for alert in ("StorageFills", "ReplicationLags"):  # this machine's disk, and the slots that other tests leave
         silence(world.stores.warm, alert, datetime.now(UTC) + timedelta(days=9), "not under test", "test")
     with http_receiver() as (port, posts), ExitStack() as until_end:
@@ -161,7 +161,7 @@ def watch(world: World, monkeypatch: pytest.MonkeyPatch) -> Iterator[WatchedMoni
 
 
 def test_each_kind_of_failure_sends_one_message_and_a_healthy_hour_none(
-    world: World, project: PrefectProject, policy: Path, monkeypatch: pytest.MonkeyPatch
+    world: InstalledTable, project: PrefectProject, policy: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     move, sweep = project.deploy("hot-to-warm/watched"), project.deploy("sweep/watched")
     theirs, gaps = project.deploy("sweep/theirs", is_ours=False), project.deploy("log-gaps/all")
@@ -228,7 +228,7 @@ def test_each_kind_of_failure_sends_one_message_and_a_healthy_hour_none(
 
 
 def test_run_that_has_notified_by_itself_is_shown_but_not_sent_again(
-    stack: Stack, world: World, project: PrefectProject, policy: Path, monkeypatch: pytest.MonkeyPatch
+    stack: Stack, world: InstalledTable, project: PrefectProject, policy: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @flow(name="dr-drill")
     def failing_drill() -> object:
@@ -250,7 +250,7 @@ def test_run_that_has_notified_by_itself_is_shown_but_not_sent_again(
 
 
 def test_prefect_outage_is_an_alert_and_resolves_no_other(
-    world: World, project: PrefectProject, policy: Path, monkeypatch: pytest.MonkeyPatch
+    world: InstalledTable, project: PrefectProject, policy: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     project.add_run(project.deploy("sweep/watched"), "FAILED")
     back_up(StoreName.APPLICATION_DATA)

@@ -22,7 +22,7 @@ from tasks import artifacts, backup, drill, report, restores
 from tests.flows.events import events
 from tests.support.difficult import TEXTS, acting, covers, demand_harmless, rendered
 from tests.support.setups.flow_runs import PROJECT, artifact, environment, run
-from tests.support.setups.table_dataset import World, days_ago
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.wait import run_program, wait_until
 from tests.text.outputs import drill_report
 from tiering.backup.api import LogGap
@@ -60,7 +60,7 @@ def typed(command: str, settings: Settings) -> None:
     assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
 
 
-def test_commands_in_a_quarantine_artifact_release_the_unit(world: World, fresh_settings: Settings) -> None:
+def test_commands_in_a_quarantine_artifact_release_the_unit(world: InstalledTable, fresh_settings: Settings) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))
     with world.stores.hot.transaction("spoil", "bars") as connection:
@@ -75,7 +75,7 @@ def test_commands_in_a_quarantine_artifact_release_the_unit(world: World, fresh_
     assert run(hot_to_warm, dataset="market_bars").message == "1 unit done"
 
 
-def test_artifacts_link_to_data_docs(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_artifacts_link_to_data_docs(world: InstalledTable, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TIERING_MONITOR_URL", "http://me:secret@127.0.0.1:1")
     for days in (30, 0):
         world.insert_day(days_ago(days))

@@ -8,14 +8,14 @@ import pytest
 
 from flows.scaling import autoscale
 from tests.support.setups.flow_runs import run
-from tests.support.setups.table_dataset import POLICIES, World
+from tests.support.setups.table_dataset import POLICIES, InstalledTable
 from tiering.embedded import Stack
 
 pytestmark = pytest.mark.slow
 
 
 def test_each_store_scales_where_the_policy_file_names_it(
-    world: World, stack: Stack, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    world: InstalledTable, stack: Stack, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     for store, name in (("redis", "redis_cluster"), ("postgresql", "postgresql_replicas")):
         ended = run(autoscale, store=store)

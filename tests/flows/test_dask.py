@@ -12,7 +12,7 @@ from flows.lifecycle import hot_to_warm
 from tests.flows.cluster import dask_cluster
 from tests.flows.move_steps import REFUSE, at_state, chain, chains
 from tests.support.setups.flow_runs import environment, run, states
-from tests.support.setups.table_dataset import World, days_ago
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
@@ -27,7 +27,7 @@ def cluster(
 
 
 def test_units_are_moved_by_both_workers(
-    world: World, cluster: distributed.Client, monkeypatch: pytest.MonkeyPatch
+    world: InstalledTable, cluster: distributed.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     days = range(20, 36)
     for day in (*days, 0):

@@ -22,7 +22,7 @@ from prefect.states import AwaitingRetry, Scheduled
 from flows.drill import dr_drill, recover
 from tests.faults.recovery.drills import copied_bucket
 from tests.flows.late_approval import approve_late
-from tests.support.setups.drill import POLICIES, DrillWorld, open_drill_world
+from tests.support.setups.drill import POLICIES, DrillPlatform, open_drill_world
 from tests.support.setups.flow_runs import answered, artifact, environment, failed_tasks, upstream_tasks
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def world() -> Iterator[DrillWorld]:
+def world() -> Iterator[DrillPlatform]:
     with tempfile.TemporaryDirectory(prefix="tiering-drill-flow-") as temporary:
         directory = Path(temporary)
         directory.chmod(0o711)
@@ -50,7 +50,7 @@ def world() -> Iterator[DrillWorld]:
 
 
 @pytest.fixture
-def kit_in_environment(world: DrillWorld, prefect: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def kit_in_environment(world: DrillPlatform, prefect: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Set only the bucket and the key, as on a worker without access to the primary."""
     monkeypatch.chdir(tmp_path)
     for name in ("s3_url", "s3_region", "backup_bucket"):
@@ -61,7 +61,7 @@ def kit_in_environment(world: DrillWorld, prefect: None, monkeypatch: pytest.Mon
 
 
 def test_drill_publishes_a_report_and_evidence_despite_a_failed_notification(
-    world: DrillWorld, kit_in_environment: None, monkeypatch: pytest.MonkeyPatch
+    world: DrillPlatform, kit_in_environment: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It passes although a table changed after the last baseline, because this worker can reach the primary."""
     monkeypatch.setenv("TIERING_POLICIES", str(POLICIES))
@@ -79,7 +79,7 @@ def test_drill_publishes_a_report_and_evidence_despite_a_failed_notification(
 
 
 def test_a_failed_drill_is_a_failed_run(
-    world: DrillWorld, kit_in_environment: None, monkeypatch: pytest.MonkeyPatch
+    world: DrillPlatform, kit_in_environment: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with copied_bucket(world) as bucket:
         client = world.stack.s3.client()
@@ -94,7 +94,7 @@ def test_a_failed_drill_is_a_failed_run(
     assert failed_tasks(state, 11) == ["choose recovery points", "measure RTO and RPO", "notify"]
 
 
-def test_a_drill_is_a_graph_of_stores_and_stages(world: DrillWorld, kit_in_environment: None, scratch: Path) -> None:
+def test_a_drill_is_a_graph_of_stores_and_stages(world: DrillPlatform, kit_in_environment: None, scratch: Path) -> None:
     world.describe()
     state: State[Any] = dr_drill(tier=1, quick=True, return_state=True)
     assert state.is_completed(), state.message
@@ -185,13 +185,13 @@ def test_recovery_writes_nothing_before_approval(kit_in_environment: None, place
 
 
 @pytest.fixture
-def primary_in_environment(world: DrillWorld, kit_in_environment: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def primary_in_environment(world: DrillPlatform, kit_in_environment: None, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in environment(world.settings).items():
         monkeypatch.setenv(name, value)
 
 
 def test_recovery_without_destinations_is_approved_after_two_lease_renewals(
-    world: DrillWorld, primary_in_environment: None, prefect_environment: dict[str, str], place: Path, tmp_path: Path
+    world: DrillPlatform, primary_in_environment: None, prefect_environment: dict[str, str], place: Path, tmp_path: Path
 ) -> None:
     """It leaves the servers that have their data alone, and so needs no phrase."""
     ended = approve_late(prefect_environment, tmp_path, "recover/on-demand", {"directory": str(place.parent)})
@@ -228,7 +228,7 @@ def test_a_partial_outage_restores_only_what_is_lost(
 
 
 def test_a_corruption_is_recovered_to_the_last_good_time(
-    world: DrillWorld, kit_in_environment: None, place: Path
+    world: DrillPlatform, kit_in_environment: None, place: Path
 ) -> None:
     run = partial(recover, incident=Incident.DATA_CORRUPTION, into={"postgresql": str(place)}, return_state=True)
     assert "has the corruption too" in run().message

@@ -26,7 +26,7 @@ from deployments.runtime.forks import listen
 from deployments.runtime.lateness import skip_if_superseded
 from tests.flows.workers import (
     ENDS,
-    Processes,
+    WorkerProcesses,
     applied,
     client,
     forks_of,
@@ -36,7 +36,7 @@ from tests.flows.workers import (
     state_type,
 )
 from tests.support.setups.flow_runs import PROJECT, environment
-from tests.support.setups.table_dataset import World, days_ago
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import (
@@ -56,14 +56,16 @@ __all__ = ["processes", "applied", "client", "resting"]
 
 
 @contextmanager
-def blocked(world: World) -> Iterator[None]:
+def blocked(world: InstalledTable) -> Iterator[None]:
     """Block any run on market bars with a table lock, for the duration of the `with` block."""
     with world.stores.hot.transaction("hold up", "bars") as connection, connection.cursor() as cursor:
         cursor.execute("LOCK TABLE hot.market_bars IN ACCESS EXCLUSIVE MODE")
         yield
 
 
-def test_runs_complete_cancel_and_crash_without_leaving_processes(world: World, processes: Processes) -> None:
+def test_runs_complete_cancel_and_crash_without_leaving_processes(
+    world: InstalledTable, processes: WorkerProcesses
+) -> None:
     """Several scenarios in one test, because each process takes seconds to start."""
     world.insert_day(days_ago(30))
     with processes.worker() as worker:
@@ -76,14 +78,14 @@ def test_runs_complete_cancel_and_crash_without_leaving_processes(world: World, 
                     leaves_nothing(processes, fork_server, worker, victim)
 
 
-def starts_without_fork_server(processes: Processes) -> None:
+def starts_without_fork_server(processes: WorkerProcesses) -> None:
     """Without a fork server, runs start as plain processes, and the worker's log has one warning."""
     for _ in range(2):
         assert processes.wait(processes.submit(dry_run=True), *ENDS) is StateType.COMPLETED
     assert processes.log.count(SLOW_START.split(",")[0]) == 1
 
 
-def ends_when_cancelled(processes: Processes, fork_server: ProcessIdentity) -> None:
+def ends_when_cancelled(processes: WorkerProcesses, fork_server: ProcessIdentity) -> None:
     run = processes.submit()
     processes.wait(run, StateType.RUNNING)
     assert len(forks_of(fork_server)) == 2, "a keeper and its run"
@@ -92,7 +94,9 @@ def ends_when_cancelled(processes: Processes, fork_server: ProcessIdentity) -> N
     wait_until(lambda: not forks_of(fork_server), "the end of the cancelled run's process")
 
 
-def leaves_nothing(processes: Processes, fork_server: ProcessIdentity, worker: ProcessIdentity, victim: str) -> None:
+def leaves_nothing(
+    processes: WorkerProcesses, fork_server: ProcessIdentity, worker: ProcessIdentity, victim: str
+) -> None:
     """Whichever process is killed, none of the run's processes survives, and a live worker marks it as Crashed."""
     run = processes.submit()
     processes.wait(run, StateType.RUNNING)
@@ -104,7 +108,9 @@ def leaves_nothing(processes: Processes, fork_server: ProcessIdentity, worker: P
     processes.wait(run, StateType.CRASHED)
 
 
-def test_container_entry_point_supervises_worker_and_fork_server(world: World, processes: Processes) -> None:
+def test_container_entry_point_supervises_worker_and_fork_server(
+    world: InstalledTable, processes: WorkerProcesses
+) -> None:
     """It moves a unit, restarts a killed fork server, and leaves no process behind after SIGTERM."""
     world.insert_day(days_ago(30))
     with processes.start("worker", "deployments.worker") as program:
@@ -120,7 +126,7 @@ def test_container_entry_point_supervises_worker_and_fork_server(world: World, p
     assert SLOW_START.split(",")[0] not in processes.log
 
 
-def test_container_keeps_a_place_for_backups(world: World, processes: Processes) -> None:
+def test_container_keeps_a_place_for_backups(world: InstalledTable, processes: WorkerProcesses) -> None:
     """A blocked move takes the only place. The second worker runs a backup flow, also after it was killed."""
     world.insert_day(days_ago(30))
     client = processes.client
@@ -156,7 +162,7 @@ def fork_server_of(program: ProcessIdentity) -> int:
     return next((pid for pid, words in commands.items() if "deployments.resident" in words), 0)
 
 
-def test_without_the_fork_server_runs_are_plain_processes(world: World, processes: Processes) -> None:
+def test_without_the_fork_server_runs_are_plain_processes(world: InstalledTable, processes: WorkerProcesses) -> None:
     """A run completes without connecting to the fork server's socket, and a run dies with its worker."""
     world.insert_day(days_ago(30))
     home = Path(processes.variables["PREFECT_HOME"])
@@ -180,7 +186,9 @@ def test_without_the_fork_server_runs_are_plain_processes(world: World, processe
     assert SLOW_START.split(",")[0] not in processes.log
 
 
-def test_without_the_fork_server_the_services_still_run(world: World, fresh_settings: Settings, tmp_path: Path) -> None:
+def test_without_the_fork_server_the_services_still_run(
+    world: InstalledTable, fresh_settings: Settings, tmp_path: Path
+) -> None:
     """They are restarted when they die, and exit with their supervisor."""
     variables = inherited_environment() | environment(fresh_settings) | {"TIERING_FORK_SERVER": "false"}
     arguments = launched(PROJECT, "deployments.resident", "heartbeat", "--home", str(tmp_path))
@@ -206,7 +214,7 @@ def test_non_boolean_fork_server_setting_is_refused(monkeypatch: pytest.MonkeyPa
 
 
 def test_changed_code_is_reloaded_and_broken_code_is_reported(
-    applied: dict[str, str], world: World, processes: Processes, tmp_path: Path
+    applied: dict[str, str], world: InstalledTable, processes: WorkerProcesses, tmp_path: Path
 ) -> None:
     """After a code change the fork server restarts without losing the request; a run reports an import error."""
     project = tmp_path / "project"
@@ -219,7 +227,7 @@ def test_changed_code_is_reloaded_and_broken_code_is_reported(
         assert run_dry(processes, project) == 1
 
 
-def run_dry(processes: Processes, project: Path) -> int:
+def run_dry(processes: WorkerProcesses, project: Path) -> int:
     """Run a dry run as the worker would start it; return the exit code of the pool's command."""
     run = processes.submit(dry_run=True)
     variables = processes.variables | {"PREFECT__FLOW_RUN_ID": str(run)}

@@ -9,7 +9,7 @@ import pytest
 from flows.gateway import trim
 from tests.gateway.shapes import fill
 from tests.support.setups.flow_runs import environment
-from tests.support.setups.gateway import APP, BARS, NOW, World
+from tests.support.setups.gateway import APP, BARS, NOW, GatewayWithTwin
 from tests.support.wait import wait_until
 from tiering.cli.commands import run
 from tiering.model.watched import Series
@@ -33,7 +33,7 @@ def test_the_flow_trims_from_the_first_trim_until_untier(prefect, fresh_settings
             return poller.state.values[Series(name, of)]
 
     monkeypatch.chdir(tmp_path)
-    with World(fresh_settings, fresh_settings.hot_mongo_url, tmp_path) as world:
+    with GatewayWithTwin(fresh_settings, fresh_settings.hot_mongo_url, tmp_path) as world:
         for name, value in (environment(world.settings) | {"TIERING_POLICIES": str(world.settings.policies)}).items():
             monkeypatch.setenv(name, value)
         fill(world.direct, 1, (BARS,))

@@ -19,7 +19,7 @@ from flows.lifecycle import archive, compress, expire, hot_to_warm, warm_to_cold
 from flows.sweep import sweep
 from tasks.public import flow_result
 from tests.support.setups.flow_runs import artifact, ask, environment, refuse_unit, run, states
-from tests.support.setups.table_dataset import NOW, World, days_ago
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering.ingest.seed.api import SeedScale, seed
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
@@ -33,7 +33,7 @@ from tiering.stores.postgres.connection import execute
 BARS = "market_bars"
 
 
-def test_each_flow_moves_what_is_due_and_shows_it(world: World) -> None:
+def test_each_flow_moves_what_is_due_and_shows_it(world: InstalledTable) -> None:
     ages = {"warm": 30, "cold": 800, "gone": 3660, "hot": 0}
     for days in ages.values():
         world.insert_day(days_ago(days))
@@ -68,7 +68,7 @@ def test_each_flow_moves_what_is_due_and_shows_it(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_runs_fail_while_the_stores_diverge(world: World) -> None:
+def test_runs_fail_while_the_stores_diverge(world: InstalledTable) -> None:
     for days in (0, 30):
         world.insert_day(days_ago(days))
     marks.declare(world.stores, "a restore has begun")
@@ -80,7 +80,7 @@ def test_runs_fail_while_the_stores_diverge(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_document_table_and_file_classes_use_the_same_flows(world: World) -> None:
+def test_document_table_and_file_classes_use_the_same_flows(world: InstalledTable) -> None:
     for name in ("news_data", "user_data", "analysis_results"):
         for dataset in world.stores.policies.of_class(name):
             install.install_dataset(world.stores, dataset)
@@ -98,7 +98,7 @@ def test_document_table_and_file_classes_use_the_same_flows(world: World) -> Non
 
 
 @pytest.mark.slow
-def test_a_run_is_named_by_what_it_moves(world: World) -> None:
+def test_a_run_is_named_by_what_it_moves(world: InstalledTable) -> None:
     ended = run(warm_to_cold, data_class="market_data", dataset=BARS, dry_run=True)
     assert ended.state_details.flow_run_id
     with get_client(sync_client=True) as client:
@@ -107,7 +107,7 @@ def test_a_run_is_named_by_what_it_moves(world: World) -> None:
 
 
 def test_dry_run_needs_no_write_privilege(
-    world: World, fresh_settings: Settings, monkeypatch: pytest.MonkeyPatch
+    world: InstalledTable, fresh_settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for days in (30, 800, 0):
         world.insert_day(days_ago(days))
@@ -140,7 +140,7 @@ def test_dry_run_needs_no_write_privilege(
             execute(connection, sql.SQL("DROP ROLE {0}").format(sql.Identifier(reader)))
 
 
-def test_a_bad_unit_is_quarantined_visibly_until_it_is_released(world: World) -> None:
+def test_a_bad_unit_is_quarantined_visibly_until_it_is_released(world: InstalledTable) -> None:
     for days in (30, 31, 0):
         world.insert_day(days_ago(days))
     with world.stores.hot.transaction("spoil", "bars") as connection:
@@ -165,7 +165,7 @@ def test_a_bad_unit_is_quarantined_visibly_until_it_is_released(world: World) ->
 
 
 @pytest.mark.slow
-def test_failing_unit_is_named_in_the_failed_run_and_stops_no_other(world: World) -> None:
+def test_failing_unit_is_named_in_the_failed_run_and_stops_no_other(world: InstalledTable) -> None:
     for days in (30, 31, 32, 0):
         world.insert_day(days_ago(days))
     rows = world.rows()
@@ -180,7 +180,7 @@ def test_failing_unit_is_named_in_the_failed_run_and_stops_no_other(world: World
     assert world.rows() == rows
 
 
-def test_a_parent_flow_gets_the_result_of_a_completed_and_of_a_failed_run(world: World) -> None:
+def test_a_parent_flow_gets_the_result_of_a_completed_and_of_a_failed_run(world: InstalledTable) -> None:
     for days in (30, 31, 0):
         world.insert_day(days_ago(days))
     refuse_unit(world, days_ago(31), "XX001")
@@ -200,7 +200,7 @@ def test_a_parent_flow_gets_the_result_of_a_completed_and_of_a_failed_run(world:
     assert [(receipt.state.value, receipt.row_count) for receipt in moved.receipts][1] == ("COMMITTED", 60)
 
 
-def test_transient_error_is_retried(world: World) -> None:
+def test_transient_error_is_retried(world: InstalledTable) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))
     refuse_unit(world, days_ago(30), "57P03", times=1)
@@ -208,7 +208,7 @@ def test_transient_error_is_retried(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_a_dataset_that_cannot_be_prepared_stops_no_other(world: World) -> None:
+def test_a_dataset_that_cannot_be_prepared_stops_no_other(world: InstalledTable) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))
     with world.stores.hot.transaction("drop", "a table") as connection:
@@ -225,7 +225,7 @@ def test_a_dataset_that_cannot_be_prepared_stops_no_other(world: World) -> None:
     [("TIERING_HOT_MONGO_URL", "analysis_results", "MongoDB"), ("TIERING_HOT_PG_URL", "market_data", "PostgreSQL")],
 )
 def test_a_store_that_is_down_is_one_error_that_names_it(
-    world: World,
+    world: InstalledTable,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     variable: str,
@@ -243,7 +243,7 @@ def test_a_store_that_is_down_is_one_error_that_names_it(
     assert "Traceback" not in caplog.text
 
 
-def test_concurrent_runs_move_every_unit_once(world: World) -> None:
+def test_concurrent_runs_move_every_unit_once(world: InstalledTable) -> None:
     days = range(20, 26)
     for day in (*days, 0):
         world.insert_day(days_ago(day))
@@ -273,7 +273,7 @@ def test_concurrent_runs_move_every_unit_once(world: World) -> None:
         ({"datasets": "market_bars"}, "unexpected"),
     ],
 )
-def test_wrong_parameters_are_refused(world: World, parameters: dict[str, str], told: str) -> None:
+def test_wrong_parameters_are_refused(world: InstalledTable, parameters: dict[str, str], told: str) -> None:
     try:
         message = str(run(hot_to_warm, **parameters).result(raise_on_failure=False))
     except TypeError as exc:  # called as a function, a flow gets Python's own error for an unknown argument
@@ -281,7 +281,9 @@ def test_wrong_parameters_are_refused(world: World, parameters: dict[str, str], 
     assert told in message
 
 
-def test_a_class_without_a_moving_dataset_has_nothing_to_do(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_class_without_a_moving_dataset_has_nothing_to_do(
+    world: InstalledTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
     policies = Path("policies.yaml").absolute()
     policies.write_text(
         "market_data: {hot_to_warm: 7d, warm_to_cold: 2y, retention: 10y}\n"
@@ -296,7 +298,7 @@ def test_a_class_without_a_moving_dataset_has_nothing_to_do(world: World, monkey
 
 
 @pytest.mark.slow
-def test_hot_to_warm_merges_a_late_row(world: World) -> None:
+def test_hot_to_warm_merges_a_late_row(world: InstalledTable) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))
     run(hot_to_warm, dataset=BARS)

@@ -12,7 +12,7 @@ from redis import RedisCluster
 from flows.lifecycle import hot_to_warm
 from flows.placement import placement
 from tests.support.setups.flow_runs import artifact, ask, run
-from tests.support.setups.table_dataset import NOW, World, days_ago
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering.stores.postgres.connection import execute
 from tiering.stores.redis.heat import HeatCounters, HeatTouch
 
@@ -21,7 +21,7 @@ READ = days_ago(8)
 
 
 @pytest.fixture
-def heated(world: World, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) -> World:
+def heated(world: InstalledTable, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) -> InstalledTable:
     """A unit that is due and read 500 times an hour ago, in a world whose tasks find Redis."""
     monkeypatch.setenv("TIERING_REDIS_URL", redis_url.get_secret_value())
     with RedisCluster.from_url(redis_url.get_secret_value()) as cluster:
@@ -35,7 +35,7 @@ def heated(world: World, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) 
     return world
 
 
-def test_a_run_pins_what_is_read_and_the_next_lifecycle_run_leaves_it(heated: World) -> None:
+def test_a_run_pins_what_is_read_and_the_next_lifecycle_run_leaves_it(heated: InstalledTable) -> None:
     assert run(placement, dataset=BARS, dry_run=True).message == "dry run, nothing was changed"
     assert ask(heated, "SELECT * FROM tiering.pin") == []
     assert run(placement, dataset=BARS).message == "1 date changed"
@@ -52,7 +52,9 @@ def test_a_run_pins_what_is_read_and_the_next_lifecycle_run_leaves_it(heated: Wo
 
 
 @pytest.mark.slow
-def test_without_redis_a_run_completes_and_changes_nothing(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_redis_a_run_completes_and_changes_nothing(
+    world: InstalledTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("TIERING_REDIS_URL", "redis://127.0.0.1:1/0")
     for day in (READ, days_ago(0)):
         world.insert_day(day)
@@ -63,7 +65,7 @@ def test_without_redis_a_run_completes_and_changes_nothing(world: World, monkeyp
 
 
 @pytest.mark.slow
-def test_a_dataset_that_fails_is_named_and_the_others_are_placed(heated: World) -> None:
+def test_a_dataset_that_fails_is_named_and_the_others_are_placed(heated: InstalledTable) -> None:
     with heated.stores.warm.transaction("arrange", "a fault") as connection:
         execute(connection, sql.SQL("ALTER TABLE tiering.pin ADD CHECK (dataset <> {})").format(sql.Literal(BARS)))
     ended = run(placement, data_class="market_data")

@@ -6,13 +6,13 @@ import pytest
 
 from flows.reconcile import reconcile
 from tests.support.setups.flow_runs import artifact, failed_tasks, run
-from tests.support.setups.table_dataset import World, days_ago
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering.model import Transition
 
 pytestmark = pytest.mark.slow
 
 
-def test_a_missing_object_is_repaired_from_the_trash_or_reported(world: World) -> None:
+def test_a_missing_object_is_repaired_from_the_trash_or_reported(world: InstalledTable) -> None:
     for days in (0, 800, 900):
         world.insert_day(days_ago(days))
     rows = world.rows()

@@ -8,14 +8,14 @@ from flows.compact import compact
 from flows.lifecycle import hot_to_warm, warm_to_cold
 from flows.rehydrate import rehydrate
 from tests.support.setups.flow_runs import artifact, ask, run
-from tests.support.setups.table_dataset import World, days_ago
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 
 pytestmark = pytest.mark.slow
 
 BARS = "market_bars"
 
 
-def test_cold_days_are_compacted_and_rehydrated(world: World) -> None:
+def test_cold_days_are_compacted_and_rehydrated(world: InstalledTable) -> None:
     for age in (802, 801, 0):
         world.insert_day(days_ago(age))
     for flow in (hot_to_warm, warm_to_cold):

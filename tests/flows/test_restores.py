@@ -17,7 +17,7 @@ from flows.restores import rehydrate_objects
 from tasks.restores import AVAILABLE_EVENT
 from tests.flows.events import events
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.support.setups.file_dataset import POLICIES, Files
+from tests.support.setups.file_dataset import POLICIES, InstalledFiles
 from tests.support.setups.flow_runs import artifact, environment
 from tiering.cli.main import main
 from tiering.lifecycle import api as lifecycle
@@ -35,7 +35,9 @@ LOOKS = 40
 
 
 @pytest.fixture
-def files(prefect: None, fresh_settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Files]:
+def files(
+    prefect: None, fresh_settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[InstalledFiles]:
     """Three charts on a store with restores; two of them are known to be of three years ago."""
     (tmp_path / "policies.yaml").write_text(POLICIES)
     with Moto() as moto:
@@ -50,14 +52,14 @@ def files(prefect: None, fresh_settings: Settings, tmp_path: Path, monkeypatch: 
             stores.files.ensure_bucket(versioned=True)
             install_schemas(stores)
             dataset = lifecycle.dataset_named(stores, "charts")
-            made = Files(stores, dataset, unit_of(datetime.now(UTC), dataset.unit)[0])
+            made = InstalledFiles(stores, dataset, unit_of(datetime.now(UTC), dataset.unit)[0])
             for name in ("old1", "old2", "new"):
                 made.write(name)
             grow_old(made, "old1", "old2")
             yield made
 
 
-def grow_old(files: Files, *names: str) -> None:
+def grow_old(files: InstalledFiles, *names: str) -> None:
     begin = files.today - timedelta(days=1100)
     records = [r for found in ops._by_unit(files.stores, files.dataset).values() for r in found]
     old = [replace(r, begin=begin, created_at=begin) for r in records if r.key.removeprefix("charts/") in names]
@@ -69,7 +71,9 @@ def run(flow: Any, **parameters: Any) -> Any:
     return flow(**{"at": datetime.now(UTC), **parameters}, return_state=True)
 
 
-def test_archived_files_are_restored_on_request_and_reported(files: Files, capsys: pytest.CaptureFixture[str]) -> None:
+def test_archived_files_are_restored_on_request_and_reported(
+    files: InstalledFiles, capsys: pytest.CaptureFixture[str]
+) -> None:
     state = run(archive, dataset="charts")
     assert (state.name, state.message) == ("Completed", "1 unit done")
     assert files.classes() == {"old1": "DEEP_ARCHIVE", "old2": "DEEP_ARCHIVE", "new": "STANDARD"}

@@ -6,13 +6,13 @@ import pytest
 
 from flows.scrub import scrub
 from tests.support.setups.flow_runs import artifact, failed_tasks
-from tests.support.setups.table_dataset import World, days_ago
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering.model import Transition
 
 pytestmark = pytest.mark.slow
 
 
-def test_a_deleted_object_without_a_copy_fails_the_run(world: World) -> None:
+def test_a_deleted_object_without_a_copy_fails_the_run(world: InstalledTable) -> None:
     for days in (0, 900):
         world.insert_day(days_ago(days))
     world.run(Transition.HOT_TO_WARM)

@@ -19,7 +19,7 @@ from tasks.options import EFFECT
 from tasks.runner import ThreadsOrDask
 from tests.flows.move_steps import REFUSE, at_state, chain, chains, task_runs
 from tests.support.setups.flow_runs import PROJECT, artifact, ask, refuse_unit, run
-from tests.support.setups.table_dataset import NOW, World, days_ago
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering import context
 from tiering.embedded.processes import ServerCommand, is_running, spawn, stop
@@ -49,13 +49,13 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 hot_to_warm(dataset="market_bars", at="{NOW.isoformat()}")"""
 
 
-def spoil(world: World, day: datetime) -> None:
+def spoil(world: InstalledTable, day: datetime) -> None:
     with world.stores.hot.transaction("spoil", "bars") as connection:
         execute(connection, "UPDATE hot.market_bars SET low = high + 1 WHERE ts = %s", (day,))
 
 
 @pytest.mark.slow
-def test_problem_of_one_unit_does_not_affect_its_group(world: World) -> None:
+def test_problem_of_one_unit_does_not_affect_its_group(world: InstalledTable) -> None:
     for days in (*DAYS, 0):
         world.insert_day(days_ago(days))
     rows = world.rows()
@@ -95,7 +95,7 @@ def test_problem_of_one_unit_does_not_affect_its_group(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_permanent_failure_names_the_unit_and_fails_its_task_run(world: World) -> None:
+def test_permanent_failure_names_the_unit_and_fails_its_task_run(world: InstalledTable) -> None:
     for days in (*DAYS, 0):
         world.insert_day(days_ago(days))
     rows = world.rows()
@@ -113,7 +113,7 @@ def test_permanent_failure_names_the_unit_and_fails_its_task_run(world: World) -
     assert world.rows() == rows
 
 
-def test_graph_has_the_five_steps_and_their_true_states(world: World) -> None:
+def test_graph_has_the_five_steps_and_their_true_states(world: InstalledTable) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))
     spoil(world, days_ago(30))
@@ -126,7 +126,7 @@ def test_graph_has_the_five_steps_and_their_true_states(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_units_go_on_after_a_failed_step_and_a_resumed_unit_skips_what_it_has_done(world: World) -> None:
+def test_units_go_on_after_a_failed_step_and_a_resumed_unit_skips_what_it_has_done(world: InstalledTable) -> None:
     for days in (31, 30, 0):
         world.insert_day(days_ago(days))
     at_state(world, "COPIED", f"NEW.begin_at = '{days_ago(30)}'", REFUSE)
@@ -139,7 +139,7 @@ def test_units_go_on_after_a_failed_step_and_a_resumed_unit_skips_what_it_has_do
 
 
 @pytest.mark.slow
-def test_at_most_fan_out_groups_are_sealed_and_a_blocked_group_stops_no_other(world: World) -> None:
+def test_at_most_fan_out_groups_are_sealed_and_a_blocked_group_stops_no_other(world: InstalledTable) -> None:
     """Three groups, as the units have 400,000 rows by their statistics. The first cannot finish before the third."""
     days = [days_ago(days) for days in (32, 31, 30)]
     for day in (*days, days_ago(0)):
@@ -161,7 +161,7 @@ def test_at_most_fan_out_groups_are_sealed_and_a_blocked_group_stops_no_other(wo
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_the_run_after_its_current_step(
-    world: World, prefect_environment: dict[str, str], tmp_path: Path, number: signal.Signals
+    world: InstalledTable, prefect_environment: dict[str, str], tmp_path: Path, number: signal.Signals
 ) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))
@@ -188,7 +188,7 @@ def test_a_signal_ends_the_run_after_its_current_step(
 
 
 def test_stores_are_reused_by_one_caller_at_a_time_until_an_error_or_a_change(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: InstalledTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def borrow() -> object:
         with context.opened() as stores:

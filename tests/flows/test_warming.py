@@ -9,7 +9,7 @@ from redis import RedisCluster
 from flows.preload import collect_reads, train_preload
 from flows.warming import warm_cache
 from tests.support.setups.flow_runs import artifact, run
-from tests.support.setups.table_dataset import NOW, World, days_ago
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering.access import PRICE
 from tiering.stores.redis import reads
 from tiering.stores.redis.heat import HeatCounters, HeatTouch
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def desk(world: World, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) -> World:
+def desk(world: InstalledTable, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) -> InstalledTable:
     """Three symbols of New York, one of which is read."""
     monkeypatch.setenv("TIERING_REDIS_URL", redis_url.get_secret_value())
     with RedisCluster.from_url(redis_url.get_secret_value()) as cluster:
@@ -30,7 +30,7 @@ def desk(world: World, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) ->
     return world
 
 
-def test_warming_loads_keys_with_reasons_and_skips_holidays(desk: World) -> None:
+def test_warming_loads_keys_with_reasons_and_skips_holidays(desk: InstalledTable) -> None:
     # NOW is Thursday, 20 June 2024; the day before was a holiday in New York.
     ended = run(warm_cache, mode="refresh-active", market="US", dry_run=True)
     assert ended.is_completed()
@@ -47,14 +47,14 @@ def test_warming_loads_keys_with_reasons_and_skips_holidays(desk: World) -> None
     )
 
 
-def test_without_a_redis_it_fails_and_says_what_to_set(world: World) -> None:
+def test_without_a_redis_it_fails_and_says_what_to_set(world: InstalledTable) -> None:
     ended = run(warm_cache, mode="refresh-active", market="US")
     assert ended.is_failed()
     assert "TIERING_REDIS_URL" in str(ended.message)
 
 
 def test_reads_are_stored_and_too_few_train_no_model(
-    world: World, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch
+    world: InstalledTable, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TIERING_REDIS_URL", redis_url.get_secret_value())
     heat = HeatCounters(redis_url, timeout_seconds=10)

@@ -26,7 +26,7 @@ from tests.deployments.shipped import DEPLOYMENTS as ENTRIES
 from tests.deployments.shipped import flow_of
 from tests.flows.workers import applied, client, resting, state_type
 from tests.support.setups.flow_runs import PROJECT, environment, refuse_unit, states
-from tests.support.setups.table_dataset import NOW, World, days_ago
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import ServerCommand, spawn, stop
@@ -84,7 +84,7 @@ def count_scheduled(client: SyncPrefectClient, deployment: str) -> int:
 
 
 def test_manual_run_reports_its_result_by_exit_code(
-    world: World, watch: Callable[..., subprocess.CompletedProcess[str]], client: SyncPrefectClient
+    world: InstalledTable, watch: Callable[..., subprocess.CompletedProcess[str]], client: SyncPrefectClient
 ) -> None:
     for days in (30, 800, 0):
         world.insert_day(days_ago(days))
@@ -107,7 +107,7 @@ def test_manual_run_reports_its_result_by_exit_code(
 
 
 def test_a_deployment_of_one_class_never_runs_for_all(
-    world: World, watch: Callable[..., subprocess.CompletedProcess[str]], client: SyncPrefectClient
+    world: InstalledTable, watch: Callable[..., subprocess.CompletedProcess[str]], client: SyncPrefectClient
 ) -> None:
     found = client.request("GET", "/deployments/name/expire/market-data").json()
     path = f"/deployments/{found['id']}"

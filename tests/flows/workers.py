@@ -73,7 +73,7 @@ def launched(project: Path, *module: str) -> list[str | Path]:
 
 
 @dataclass
-class Processes:
+class WorkerProcesses:
     """A worker, its log and, for most tests, a fork server."""
 
     variables: dict[str, str]
@@ -121,9 +121,9 @@ class Processes:
 @pytest.fixture
 def processes(
     applied: dict[str, str], resting: None, client: SyncPrefectClient, fresh_settings: Settings, tmp_path: Path
-) -> Processes:
+) -> WorkerProcesses:
     variables = applied | environment(fresh_settings) | PRELOAD_VARIABLES
-    return Processes(variables, tmp_path, client)
+    return WorkerProcesses(variables, tmp_path, client)
 
 
 def forks_of(process: ProcessIdentity) -> list[ProcessIdentity]:

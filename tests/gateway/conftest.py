@@ -10,7 +10,7 @@ from pydantic import SecretStr
 
 from tests.gateway.shapes import fill
 from tests.support.servers.standalone_mongo import standalone_mongo
-from tests.support.setups.gateway import BARS, FAIL_POINTS, World
+from tests.support.setups.gateway import BARS, FAIL_POINTS, GatewayWithTwin
 from tiering.settings import Settings
 
 
@@ -21,13 +21,13 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecretStr]:
 
 
 @pytest.fixture
-def empty(fresh_settings: Settings, url: SecretStr, tmp_path: Path) -> Iterator[World]:
-    with World(fresh_settings, url, tmp_path) as made:
+def empty(fresh_settings: Settings, url: SecretStr, tmp_path: Path) -> Iterator[GatewayWithTwin]:
+    with GatewayWithTwin(fresh_settings, url, tmp_path) as made:
         yield made
 
 
 @pytest.fixture
-def world(empty: World) -> World:
+def world(empty: GatewayWithTwin) -> GatewayWithTwin:
     """Three shares with 30 bars each, of which a trim takes 13. The gateway runs, and nothing is trimmed yet."""
     for database in (empty.direct, empty.twin):
         fill(database, 3, (BARS,))

@@ -23,7 +23,7 @@ from tests.support.logins import make_logins_cheap
 from tests.support.move_units import cool
 from tests.support.seeds import choose_seed
 from tests.support.servers.standalone_mongo import standalone_mongo
-from tests.support.setups.gateway import APP, BARS, World, contents, outcome
+from tests.support.setups.gateway import APP, BARS, GatewayWithTwin, contents, outcome
 from tiering import errors
 from tiering.embedded import Stack
 
@@ -31,7 +31,7 @@ SHARES = 16
 COMMANDS_PER_TRIM, TRIMS_PER_KILL = 75, 5
 
 
-def compare(world: World, commands: int, seed: int, *, has_faults: bool) -> Counter[str]:
+def compare(world: GatewayWithTwin, commands: int, seed: int, *, has_faults: bool) -> Counter[str]:
     """Run the commands, and count what happened. With faults, the last tenth recalls from the lake."""
     chance, counts = random.Random(seed), Counter[str]()
     for database in (world.direct, world.twin):
@@ -67,7 +67,7 @@ def compare(world: World, commands: int, seed: int, *, has_faults: bool) -> Coun
     return counts
 
 
-def _kill(world: World, name: str, chance: random.Random) -> bool:
+def _kill(world: GatewayWithTwin, name: str, chance: random.Random) -> bool:
     """Kill the gateway as a trim or a recall changes the collection. Return whether it left that work unfinished."""
     works: list[Callable[[], object]] = [lambda: world.trim(name), lambda: world.through[name].count_documents({})]
     count, delay = world.direct[name].estimated_document_count, chance.choice([0, 0, 0.003, 0.02])
@@ -99,7 +99,7 @@ def main() -> int:
         (home := directory / "platform").mkdir()
         with Stack(directory / "stack", services={"postgres", "s3"}) as stack, standalone_mongo(home) as url:
             make_logins_cheap(stack)
-            with World(stack.settings(), url, directory) as world:
+            with GatewayWithTwin(stack.settings(), url, directory) as world:
                 counts = compare(world, arguments.commands, seed, has_faults=True)
     is_thorough = counts["recalling"] >= arguments.commands / 20
     merge(arguments.out, [{"name": "gateway.differential", "seed": seed, **counts, "ok": is_thorough}])

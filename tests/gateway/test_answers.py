@@ -15,20 +15,20 @@ from tests.gateway.bars import ALL, NEWEST, OLD, ONE, SHARE
 from tests.gateway.differential import compare
 from tests.gateway.shapes import UNIQUE, create_indexes, document_of, fill
 from tests.support.seeds import choose_seed
-from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, World, contents
+from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, GatewayWithTwin, contents
 from tests.support.wait import wait_until
 from tiering.gateway import api
 
 CASELESS = {"locale": "en", "strength": 2}
 
 
-def test_random_commands_give_the_answers_of_an_untrimmed_twin(empty: World) -> None:
+def test_random_commands_give_the_answers_of_an_untrimmed_twin(empty: GatewayWithTwin) -> None:
     counts = compare(empty, 40, choose_seed(), has_faults=False)
     assert counts["recalling"] > 5
     assert counts["wrong_without_gateway"] > 0
 
 
-def test_routine_calls_recall_nothing_and_others_only_what_they_need(world: World) -> None:
+def test_routine_calls_recall_nothing_and_others_only_what_they_need(world: GatewayWithTwin) -> None:
     for database in (world.direct, world.twin):  # a share that is no longer traded
         database[BARS].delete_many({"symbol": "600002", "trade_date": {"$gte": "2023"}})
     assert world.trim(BARS)[0].trimmed == ALL
@@ -51,7 +51,7 @@ def test_routine_calls_recall_nothing_and_others_only_what_they_need(world: Worl
 
 
 @pytest.mark.slow
-def test_a_page_recalls_only_the_nearest_stubs(empty: World) -> None:
+def test_a_page_recalls_only_the_nearest_stubs(empty: GatewayWithTwin) -> None:
     for database in (empty.direct, empty.twin):  # each share has three bars, and is older than the next
         database[BARS].insert_many(
             OLD | {"_id": n, "symbol": n // 3, "trade_date": f"{1900 + n}-01-01"} for n in range(120)
@@ -63,7 +63,7 @@ def test_a_page_recalls_only_the_nearest_stubs(empty: World) -> None:
 
 
 @pytest.mark.slow
-def test_recalled_documents_stay_while_they_are_used(world: World) -> None:
+def test_recalled_documents_stay_while_they_are_used(world: GatewayWithTwin) -> None:
     world.trim(BARS)
     assert world.same(lambda db: db[BARS].count_documents({})) == ALL
     assert world.trim(BARS, is_aging=False)[0].trimmed == 0
@@ -135,7 +135,7 @@ DESTROYING: dict[str, Call] = {
 @pytest.mark.parametrize(
     "cases", [CASES, *({name: call} for name, call in DESTROYING.items())], ids=["all", *DESTROYING]
 )
-def test_commands_that_reach_trimmed_documents_indirectly(world: World, cases: dict[str, Call]) -> None:
+def test_commands_that_reach_trimmed_documents_indirectly(world: GatewayWithTwin, cases: dict[str, Call]) -> None:
     for database in (world.direct, world.twin):
         database.other.insert_one(OLD)
     for name, call in cases.items():
@@ -147,7 +147,7 @@ def test_commands_that_reach_trimmed_documents_indirectly(world: World, cases: d
 
 
 @pytest.mark.slow
-def test_what_could_not_come_back_unchanged_is_not_trimmed(empty: World) -> None:
+def test_what_could_not_come_back_unchanged_is_not_trimmed(empty: GatewayWithTwin) -> None:
     odd = [
         {"_id": {"a": 1}},
         {"_id": 1.5},
@@ -169,7 +169,7 @@ def test_what_could_not_come_back_unchanged_is_not_trimmed(empty: World) -> None
 
 
 @pytest.mark.slow
-def test_a_ttl_index_brings_everything_back_and_ends_trimming(world: World) -> None:
+def test_a_ttl_index_brings_everything_back_and_ends_trimming(world: GatewayWithTwin) -> None:
     world.trim(BARS)
     assert world.same(lambda db: db[BARS].create_index("expires", expireAfterSeconds=1)) == ALL
     assert "TTL index" in world.trim(BARS)[0].problem
@@ -177,7 +177,7 @@ def test_a_ttl_index_brings_everything_back_and_ends_trimming(world: World) -> N
 
 
 @pytest.mark.slow
-def test_concurrent_clients_and_trims_lose_no_update(world: World) -> None:
+def test_concurrent_clients_and_trims_lose_no_update(world: GatewayWithTwin) -> None:
     world.trim(BARS)
 
     chance = random.Random(choose_seed())
@@ -202,7 +202,7 @@ def test_concurrent_clients_and_trims_lose_no_update(world: World) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False])
-def test_after_bringing_everything_back_the_gateway_can_go(world: World, is_running: bool) -> None:
+def test_after_bringing_everything_back_the_gateway_can_go(world: GatewayWithTwin, is_running: bool) -> None:
     assert api.scheduled(world.settings) == []
     world.trim(BARS)
     assert api.scheduled(world.settings) == [f"{APP}.{BARS}"]
@@ -215,7 +215,7 @@ def test_after_bringing_everything_back_the_gateway_can_go(world: World, is_runn
 
 @pytest.mark.slow
 def test_a_replica_set_with_transactions(fresh_settings, tmp_path) -> None:
-    with World(fresh_settings, fresh_settings.hot_mongo_url, tmp_path) as world:
+    with GatewayWithTwin(fresh_settings, fresh_settings.hot_mongo_url, tmp_path) as world:
         fill(world.direct, 3, (BARS,))
         world.direct.other.insert_one({})
         world.start()

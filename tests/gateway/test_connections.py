@@ -17,7 +17,7 @@ from pymongo.server_api import ServerApi
 from tests.gateway.bars import ALL
 from tests.gateway.shapes import fill
 from tests.support.servers.standalone_mongo import standalone_mongo
-from tests.support.setups.gateway import APP, BARS, STATE, World
+from tests.support.setups.gateway import APP, BARS, STATE, GatewayWithTwin
 from tests.support.wait import run_program, wait_until
 from tiering.gateway.plan import wire
 from tiering.gateway.status import read_status
@@ -27,7 +27,7 @@ from tiering.settings import Settings
 pytestmark = pytest.mark.slow
 
 
-def test_only_a_client_with_access_causes_a_recall(world: World) -> None:
+def test_only_a_client_with_access_causes_a_recall(world: GatewayWithTwin) -> None:
     documented = [("readWrite", APP), ("dbAdmin", APP), ("readWrite", STATE), ("clusterMonitor", "admin")]
     roles = [{"role": role, "db": database} for role, database in documented]
     world.server.admin.command("createUser", "gateway", pwd="of-a-test", roles=roles)
@@ -49,7 +49,7 @@ def test_only_a_client_with_access_causes_a_recall(world: World) -> None:
         assert client[APP][BARS].count_documents({}) == 90
 
 
-def test_an_unreadable_message_closes_only_its_connection(world: World) -> None:
+def test_an_unreadable_message_closes_only_its_connection(world: GatewayWithTwin) -> None:
     ping = wire.op_msg(bson.encode({"ping": 1, "$db": "admin"}))
     legacy = wire.WireMessage(0, 0, wire.OP_QUERY, 0, b"a.$cmd\0" + bytes(8), bson.encode({"count": BARS}), {})
     for data, cause in [
@@ -77,7 +77,10 @@ def test_tls_on_both_sides(fresh_settings: Settings, tmp_path: Path) -> None:
     options = [f"--tlsCertificateKeyFile={pem}", f"--tlsCAFile={pem}", "--tlsAllowConnectionsWithoutCertificates"]
     with standalone_mongo(tmp_path, "--tlsMode=preferTLS", *options) as plain:
         url = SecretStr(f"{plain.get_secret_value()}&tls=true&tlsCAFile={pem}")
-        with World(fresh_settings, url, tmp_path) as world, world.client(tls=True, tlsCAFile=str(pem)) as client:
+        with (
+            GatewayWithTwin(fresh_settings, url, tmp_path) as world,
+            world.client(tls=True, tlsCAFile=str(pem)) as client,
+        ):
             world.server.admin.command("setParameter", tlsMode="requireTLS")
             fill(world.direct, 3, (BARS,))
             world.start(gateway_tls_file=pem)
@@ -85,7 +88,7 @@ def test_tls_on_both_sides(fresh_settings: Settings, tmp_path: Path) -> None:
             assert client[APP][BARS].count_documents({}) == 90
 
 
-def test_the_status_names_direct_clients(world: World) -> None:
+def test_the_status_names_direct_clients(world: GatewayWithTwin) -> None:
     world.through.command("ping")
     with closing(UpstreamServer(world.settings.platform_url, "tiering status")) as server:
         with MongoClient(world.settings.platform_url.get_secret_value()) as direct:

@@ -16,7 +16,7 @@ from tests.support.move_units import NOW as LATER
 from tests.support.move_units import cool
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.support.setups.gateway import APP, BARS, NOW, POSTS, STATE, World, contents
+from tests.support.setups.gateway import APP, BARS, NOW, POSTS, STATE, GatewayWithTwin, contents
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.erasure.api import erase
@@ -35,7 +35,7 @@ DELETE = "hangDuringBatchRemove"
 """A trim's first delete is that of unused stubs. The second is that of the akshare bars of the first share."""
 
 
-def test_writes_between_verification_and_trim_are_kept(world: World) -> None:
+def test_writes_between_verification_and_trim_are_kept(world: GatewayWithTwin) -> None:
     (originals := Originals(world.stores)).install()
     with closing(UpstreamServer(world.settings.platform_url, "tiering trim")) as server:
         (stubs,) = propose(server, originals, windows_of(world.settings)[f"{APP}.{BARS}"], NOW)
@@ -46,7 +46,7 @@ def test_writes_between_verification_and_trim_are_kept(world: World) -> None:
     assert world.same(contents) == ALL - 2 * 7
 
 
-def test_a_direct_write_just_before_the_delete_is_kept(world: World) -> None:
+def test_a_direct_write_just_before_the_delete_is_kept(world: GatewayWithTwin) -> None:
     with ThreadPoolExecutor(1) as pool, world.hanging(DELETE, skip=1) as wait:
         trim = pool.submit(world.trim, BARS)
         wait()
@@ -58,7 +58,7 @@ def test_a_direct_write_just_before_the_delete_is_kept(world: World) -> None:
     world.same(contents)
 
 
-def test_a_killed_gateways_delete_cannot_overtake_its_successor(world: World) -> None:
+def test_a_killed_gateways_delete_cannot_overtake_its_successor(world: GatewayWithTwin) -> None:
     world.start(is_killable=True)
     with ThreadPoolExecutor(1) as pool, world.hanging(DELETE, skip=1) as wait:
         pool.submit(world.trim, BARS)
@@ -70,7 +70,7 @@ def test_a_killed_gateways_delete_cannot_overtake_its_successor(world: World) ->
     assert world.stubs.distinct("state") == ["recalled"]
 
 
-def test_an_open_cursor_keeps_its_documents_even_across_a_restart(world: World) -> None:
+def test_an_open_cursor_keeps_its_documents_even_across_a_restart(world: GatewayWithTwin) -> None:
     with world.client() as client:
         cursor = client[APP][BARS].find(SHARE, sort=NEWEST[:1], batch_size=2)
         first = next(cursor)
@@ -82,7 +82,7 @@ def test_an_open_cursor_keeps_its_documents_even_across_a_restart(world: World) 
     assert world.trim(BARS)[0].trimmed == ONE
 
 
-def test_a_running_command_keeps_its_documents(world: World) -> None:
+def test_a_running_command_keeps_its_documents(world: GatewayWithTwin) -> None:
     with ThreadPoolExecutor(1) as pool, world.hanging("hangBeforeFindAndModifyPerformsUpdate") as wait:
         found = pool.submit(world.through[BARS].find_one_and_update, {"_id": OLD["_id"]}, {"$inc": {"score": 1}})
         wait()
@@ -97,14 +97,14 @@ def _responds(client) -> bool:
         return False
 
 
-def test_clients_that_recall_the_same_range_delete_it_once(world: World) -> None:
+def test_clients_that_recall_the_same_range_delete_it_once(world: GatewayWithTwin) -> None:
     world.trim(BARS)
     with ThreadPoolExecutor(6) as pool:
         assert sum(pool.map(lambda _: world.through[BARS].delete_many(SHARE).deleted_count, range(6))) == 30
     assert world.through[BARS].count_documents(SHARE) == 0
 
 
-def test_a_key_that_was_written_past_the_gateway_is_an_error_until_it_is_resolved(world: World) -> None:
+def test_a_key_that_was_written_past_the_gateway_is_an_error_until_it_is_resolved(world: GatewayWithTwin) -> None:
     world.trim(BARS)
     assert world.direct[BARS].count_documents(SHARE) == 30 - ONE
     world.direct[BARS].insert_many([OLD | {"_id": 1}, document_of(BARS, 2, 2) | {"_id": 2}])
@@ -118,7 +118,7 @@ def test_a_key_that_was_written_past_the_gateway_is_an_error_until_it_is_resolve
     assert world.direct[BARS].count_documents({}) == 90
 
 
-def test_without_the_lake_only_recalls_fail(world: World) -> None:
+def test_without_the_lake_only_recalls_fail(world: GatewayWithTwin) -> None:
     world.trim(BARS)
     cool(world.stores)
     with closing(FaultyProxy(world.settings.s3_url)) as proxy:
@@ -130,7 +130,7 @@ def test_without_the_lake_only_recalls_fail(world: World) -> None:
         assert world.same(contents) == ALL
 
 
-def test_originals_that_a_restore_has_lost_are_an_error_not_a_short_answer(world: World) -> None:
+def test_originals_that_a_restore_has_lost_are_an_error_not_a_short_answer(world: GatewayWithTwin) -> None:
     world.trim(BARS)
     with world.stores.hot.transaction("lose", "an original") as connection:
         execute(connection, "DELETE FROM hot.originals WHERE id = %s", (str(OLD["_id"]),))
@@ -140,7 +140,7 @@ def test_originals_that_a_restore_has_lost_are_an_error_not_a_short_answer(world
     assert world.through[BARS].count_documents({}) == 89
 
 
-def test_a_server_that_is_restored_gets_the_versions_of_that_time(world: World) -> None:
+def test_a_server_that_is_restored_gets_the_versions_of_that_time(world: GatewayWithTwin) -> None:
     world.trim(BARS)
     dump = {one: list(one.find()) for one in (world.direct[BARS], world.stubs, world.server[STATE].gateway)}
     world.through[BARS].update_many({}, {"$inc": {"score": 1}})
@@ -156,7 +156,7 @@ def test_a_server_that_is_restored_gets_the_versions_of_that_time(world: World) 
     world.same(contents)
 
 
-def test_a_collection_that_is_restored_without_its_stubs_is_refused(world: World) -> None:
+def test_a_collection_that_is_restored_without_its_stubs_is_refused(world: GatewayWithTwin) -> None:
     world.trim(BARS)
     documents = list(world.direct[BARS].find())
     world.direct[BARS].drop()
@@ -176,7 +176,7 @@ def test_originals_in_deep_archive_are_an_error_until_they_are_restored(fresh_se
     with Moto() as moto:
         moto.restore_in_steps(10)
         changed = {"s3_url": moto.url, "s3_access_key": SecretStr(ACCESS_KEY), "s3_secret_key": SecretStr(SECRET_KEY)}
-        with World(fresh_settings.model_copy(update=changed), url, tmp_path) as world:
+        with GatewayWithTwin(fresh_settings.model_copy(update=changed), url, tmp_path) as world:
             world.stores.objects.ensure_bucket(versioned=True)
             fill(world.direct, 1, (BARS,))
             world.start()
@@ -201,7 +201,7 @@ def test_originals_in_deep_archive_are_an_error_until_they_are_restored(fresh_se
             assert "restore requested, ready about" in refusals[0]
 
 
-def test_an_erased_person_does_not_come_back(empty: World) -> None:
+def test_an_erased_person_does_not_come_back(empty: GatewayWithTwin) -> None:
     fill(empty.direct, 2, (POSTS,))
     empty.start()
     trimmed = empty.trim(POSTS)[0].trimmed
@@ -210,7 +210,7 @@ def test_an_erased_person_does_not_come_back(empty: World) -> None:
     assert empty.through[POSTS].count_documents({"author.user_id": "user-0000"}) == 30
 
 
-def test_nothing_is_trimmed_without_a_gateway(world: World) -> None:
+def test_nothing_is_trimmed_without_a_gateway(world: GatewayWithTwin) -> None:
     world.stop()
     with pytest.raises(errors.StoreUnavailable, match="no gateway is running"):
         world.trim(BARS)

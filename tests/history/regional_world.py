@@ -17,7 +17,7 @@ from pymongo import WriteConcern
 
 from tests.history.model import require
 from tests.history.operations import HOT_MONGO, HOT_PG, LAKE
-from tests.history.world import EAST, POLICY, WEST, World, make_cheap
+from tests.history.world import EAST, POLICY, WEST, HistoryEnvironment, make_cheap
 from tests.support.wait import wait_until
 from tiering.backup.mongo.service import OplogArchiveService
 from tiering.backup.postgres.service import WalArchiveService
@@ -35,7 +35,7 @@ SERVICES = ("postgres", "mongo", "s3")
 COMMIT = "SELECT pg_logical_emit_message(true, 'history', '')"
 
 
-class RegionalWorld(World):
+class RegionalEnvironment(HistoryEnvironment):
     def __init__(self, directory):
         super().__init__(directory)
         directory.chmod(0o711)  # root runs PostgreSQL as another user

@@ -14,20 +14,20 @@ from psycopg2 import sql
 from pymongo import IndexModel
 
 from tests.history.operations import LAKE
-from tests.history.world import EAST, WEST, Bucket, Site, World, make_cheap
+from tests.history.world import EAST, WEST, Bucket, HistoryEnvironment, InterruptibleInstallation, make_cheap
 from tiering.embedded import Stack
 
 BUCKET_KINDS = ("lake", "backup", "files")
 
 
-class SeparateSite(Site):
+class SeparateInstallation(InterruptibleInstallation):
     """An installation whose commands do not use the connections that the world keeps open for production."""
 
     def tiering(self, *words):
         return Context().run(super().tiering, *words)
 
 
-class SharedWorld(World):
+class SharedServerEnvironment(HistoryEnvironment):
     def __init__(self, directory, stack, is_one_database):
         super().__init__(directory)
         self.stack, self.is_one_database = stack, is_one_database
@@ -149,7 +149,7 @@ class SharedWorld(World):
         text = (self.site.directory / ".env").read_text()
         for name, value in changes.items():
             text = re.sub(rf"(?m)^TIERING_{name.upper()}=.*$", f"TIERING_{name.upper()}='{value}'", text)
-        self.staging = SeparateSite(self.directory / "staging")
+        self.staging = SeparateInstallation(self.directory / "staging")
         self.staging.directory.mkdir(exist_ok=True)
         (self.staging.directory / ".env").write_text(text)
 

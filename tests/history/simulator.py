@@ -13,9 +13,9 @@ from tests.history import operations as op
 from tests.history.kill import run_killed
 from tests.history.model import MIRROR, Key, Model, Violation, require
 from tests.history.operations import DATASETS, HOT_MONGO, HOT_PG, LAKE, WARM_MONGO, WARM_PG
-from tests.history.regional_world import RegionalWorld
+from tests.history.regional_world import RegionalEnvironment
 from tests.history.scan import find_copies, find_traces
-from tests.history.shared_world import SharedWorld
+from tests.history.shared_world import SharedServerEnvironment
 from tests.history.staging import run_on_staging
 from tests.history.world import LEAD_DAYS, UPDATED_DAY, clock_on, day_of, read_notes, time_of
 
@@ -49,7 +49,11 @@ def run_history(history, stack, report=lambda line: None):
 def open_world(kind, stack):
     with tempfile.TemporaryDirectory(prefix="tiering-history-") as name:
         directory, (kind, _, table) = Path(name), kind.partition("/")
-        world = RegionalWorld(directory) if kind == "regions" else SharedWorld(directory, stack, kind == "one-database")
+        world = (
+            RegionalEnvironment(directory)
+            if kind == "regions"
+            else SharedServerEnvironment(directory, stack, kind == "one-database")
+        )
         world.owners_table = table
         with closing(world):
             world.open()
@@ -275,7 +279,7 @@ class Simulator:
     # -- other actors -------------------------------------------------------------------------------------------
 
     def stage(self, is_copy):
-        if not isinstance(self.world, SharedWorld):
+        if not isinstance(self.world, SharedServerEnvironment):
             return False
         self.world.stage(is_copy)
         return True
@@ -297,7 +301,7 @@ class Simulator:
         return True
 
     def newcluster(self):
-        if not isinstance(self.world, SharedWorld) or not self.model.is_healthy:
+        if not isinstance(self.world, SharedServerEnvironment) or not self.model.is_healthy:
             return False
         self.world.move_to_new_cluster()
         self._command("take-over", "--confirm", self._command("take-over")["phrase"])

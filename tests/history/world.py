@@ -112,7 +112,7 @@ def read_notes(text):
     return [(Key(dataset, int(day), person), int(value)) for dataset, day, person, value in NOTE.findall(text)]
 
 
-class Site(Installation):
+class InterruptibleInstallation(Installation):
     """An installation whose commands pass Ctrl-C on, so that it is not taken for a failure of the product."""
 
     def tiering(self, *words):
@@ -122,7 +122,7 @@ class Site(Installation):
         return ran
 
 
-class World(ABC):
+class HistoryEnvironment(ABC):
     """An installation with a second region.
 
     `restore`, `fail_over` and `switch_over` return the JSON document of the product's command, or None if the world
@@ -136,9 +136,9 @@ class World(ABC):
         damaged: the ETags of the objects that were damaged.
     """
 
-    site: Site
-    other: Site
-    staging: Site | None = None
+    site: InterruptibleInstallation
+    other: InterruptibleInstallation
+    staging: InterruptibleInstallation | None = None
     is_one_database = True
     owners_table = ""
 
@@ -193,7 +193,7 @@ class World(ABC):
         (self.directory / region).mkdir(exist_ok=True)
         for file in (self.directory / f".env.{region}", self.directory / region / ".env"):
             file.write_text(text)
-        return Site(self.directory / region)
+        return InterruptibleInstallation(self.directory / region)
 
     def install(self):
         self.key, create = OWNERS_TABLES.get(self.owners_table, ("person, ts", CREATE_TABLE))

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from tests.support.setups.installation import Installation
 
 
-class Site(Installation):
+class ComposeInstallation(Installation):
     """Runs commands as the worker's container would."""
 
     def __init__(self, compose):

@@ -23,7 +23,7 @@ from typing import ClassVar
 
 import pytest
 
-from benchmarks.flow.runs import Api
+from benchmarks.flow.runs import PrefectApiClient
 from tests.faults.flow_kills import DEPLOYMENTS, Killing
 from tests.infra.checkers import INFRA
 from tests.support.seeds import choose_seed
@@ -108,7 +108,7 @@ def base(place: Path, variables: dict[str, str]) -> str:
 
 
 @dataclass(frozen=True)
-class Running:
+class RunningContainers:
     """The worker and the services in containers, with servers that run on the host.
 
     Attributes:
@@ -118,12 +118,12 @@ class Running:
     """
 
     compose: str
-    api: Api
+    api: PrefectApiClient
     settings: Settings
 
 
 @pytest.fixture(scope="module")
-def running(place: Path, variables: dict[str, str], base: str) -> Iterator[Running]:
+def running(place: Path, variables: dict[str, str], base: str) -> Iterator[RunningContainers]:
     """Build the image, start the servers, and follow the guide's steps for external stores."""
     # A PyPI mirror that is configured on the host is needed in the build too.
     mounts = [file for file in (AUTHORITIES, PIP_CONFIGURATION) if file.exists()]
@@ -142,12 +142,12 @@ def running(place: Path, variables: dict[str, str], base: str) -> Iterator[Runni
         try:
             for line in own_stores.groups():
                 run(line.replace("compose", command, 1), variables)
-            yield Running(command, Api(own["PREFECT_API_URL"], ""), stack.settings())
+            yield RunningContainers(command, PrefectApiClient(own["PREFECT_API_URL"], ""), stack.settings())
         finally:
             run(f"{command} down --volumes", variables)
 
 
-def test_a_unit_moves_inside_the_image(running: Running, variables: dict[str, str]) -> None:
+def test_a_unit_moves_inside_the_image(running: RunningContainers, variables: dict[str, str]) -> None:
     """Runs the guide's own commands, on a read-only root and without compiling anything."""
     inside = f"{running.compose} exec -T"
     first = [re.sub(r"\s{3,}#.*", "", line) for line in re.findall(r"^compose exec .+", PAGE, re.MULTILINE)]
@@ -168,7 +168,7 @@ class ContainerKilling(Killing):
     at_once = len(DEPLOYMENTS)
     """All of them, because a run that loses its worker before it starts must wait to be rescheduled."""
 
-    def __init__(self, running: Running, variables: dict[str, str], seed: int) -> None:
+    def __init__(self, running: RunningContainers, variables: dict[str, str], seed: int) -> None:
         super().__init__(seed)
         self.api, self.variables = running.api, variables
 
@@ -191,7 +191,7 @@ class ContainerKilling(Killing):
         wait_until(self.first_process, "the container to run again")
 
 
-def hurry(api: Api) -> None:
+def hurry(api: PrefectApiClient) -> None:
     """Reschedule a run that lost its worker before it started after 30 seconds instead of five minutes."""
     (found,) = (one for one in api.post("/automations/filter") if one["name"] == "start-abandoned-runs-again")
     found["trigger"]["within"] = 30
@@ -199,7 +199,9 @@ def hurry(api: Api) -> None:
     api.ask("PUT", f"/automations/{found['id']}", kept)
 
 
-def test_nothing_is_lost_when_processes_of_the_worker_are_killed(running: Running, variables: dict[str, str]) -> None:
+def test_nothing_is_lost_when_processes_of_the_worker_are_killed(
+    running: RunningContainers, variables: dict[str, str]
+) -> None:
     seed = choose_seed()
     print(f"{KILLS} kills, seed {seed}", flush=True)
     hurry(running.api)

@@ -13,7 +13,7 @@ from dotenv import dotenv_values
 from pymongo import MongoClient
 
 from tests.infra.compose import HOST_PORTS, ROOT, Compose
-from tests.infra.compose_site import Site
+from tests.infra.compose_site import ComposeInstallation
 from tests.support.setups.platform_database import PlatformDatabase
 from tests.support.wait import run_program, wait_until
 from tiering.embedded.ports import is_port_open
@@ -81,7 +81,7 @@ def test_the_pages_commands_back_up_trim_and_restore(compose):
     compose.services["tiering-gateway"]["environment"]["TIERING_GATEWAY_LISTEN"] = f"127.0.0.1:{port}"
     commands = map(shlex.split, re.findall(r"compose exec worker tiering (.*)", PAGE))
     backup, follow, verify, query, status, trim, recall, restore, copy = commands
-    site = Site(compose)
+    site = ComposeInstallation(compose)
     compose.up("mongodb")
     site.start_stores()
     site.ok("install")

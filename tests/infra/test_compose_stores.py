@@ -13,7 +13,7 @@ import pytest
 from redis import RedisCluster
 
 from tests.infra.compose import CHECKOUT, ROOT, find_tool, new_compose
-from tests.infra.compose_site import Site
+from tests.infra.compose_site import ComposeInstallation
 from tests.support.wait import run_program, wait_until
 from tiering.embedded.ports import is_port_open
 from tiering.embedded.processes import bare_environment
@@ -32,7 +32,7 @@ def site():
         postgres = compose.services["postgres"]
         check = shlex.join(postgres["healthcheck"]["test"][1:])
         postgres["environment"]["DURING_INIT"] = f"{check} || echo not healthy yet"
-        site = Site(compose)
+        site = ComposeInstallation(compose)
         site.start_stores()
         wait_listening(compose)
         site.ok("install")
@@ -93,7 +93,7 @@ def test_volumes_and_settings_of_an_earlier_release_keep_working(tmp_path):
     text = old.stdout.replace("- ../", f"- {ROOT}/")
     (tmp_path / "compose.yaml").write_text(text)
     with new_compose([tmp_path / "compose.yaml"], {"POSTGRES_IMAGE": "", "MONGO_VERSION": ""}) as compose:
-        site, now, before = Site(compose), datetime.now(UTC), compose.services
+        site, now, before = ComposeInstallation(compose), datetime.now(UTC), compose.services
         site.start_stores()
         wait_listening(compose)
         wait_until(lambda: len(site.s3().list_buckets()["Buckets"]) == 2, "the buckets that SeaweedFS creates")

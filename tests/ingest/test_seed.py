@@ -8,7 +8,7 @@ from decimal import Decimal
 
 import pytest
 
-from tests.support.setups.table_dataset import NOW, World, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, open_world
 from tiering.ingest.seed import plan as seeds
 from tiering.ingest.seed.api import SeedScale, seed, seed_dataset
 from tiering.ingest.seed.documents import load_documents, make_document
@@ -23,7 +23,7 @@ SMALL = SeedScale(symbols=3, days=2, seed=7)
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         for dataset in opened.stores.policies.datasets:
             if dataset.state == "moves":
@@ -32,7 +32,7 @@ def world(fresh_settings: Settings) -> Iterator[World]:
 
 
 @pytest.mark.slow
-def test_history_covers_every_age_range_and_passes_every_checkpoint(world: World) -> None:
+def test_history_covers_every_age_range_and_passes_every_checkpoint(world: InstalledTable) -> None:
     seeded = {s.dataset: s for s in seed(world.stores, NOW, SMALL, data_class="market_data")}
     days = seeds.trading_days(world.dataset, NOW, SMALL.days)
     assert seeded["market_bars"].units == len(days) == 8
@@ -48,7 +48,7 @@ def test_history_covers_every_age_range_and_passes_every_checkpoint(world: World
 
 
 @pytest.mark.slow
-def test_seeding_twice_adds_nothing_even_after_units_have_moved(world: World) -> None:
+def test_seeding_twice_adds_nothing_even_after_units_have_moved(world: InstalledTable) -> None:
     first = seed(world.stores, NOW, SMALL, data_class="market_data")
     rows = world.rows()
     world.run()
@@ -60,7 +60,7 @@ def test_seeding_twice_adds_nothing_even_after_units_have_moved(world: World) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("data_class", ["news_data", "social_data", "analysis_results", "user_data", "audit_logs"])
-def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: World, data_class: str) -> None:
+def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: InstalledTable, data_class: str) -> None:
     # Use the real time: an object store rejects a lock that has already expired.
     now, small = datetime.now(UTC), SeedScale(symbols=3, days=1, seed=7)
 
@@ -73,7 +73,7 @@ def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: W
     assert all(s.rows >= s.units >= 4 for s in seeded.values())
     assert seed_again() == 0
     for dataset in datasets:
-        receipts = [r for _ in range(3) for r in World(world.stores, dataset, now).run()]
+        receipts = [r for _ in range(3) for r in InstalledTable(world.stores, dataset, now).run()]
         assert not [r.problem for r in receipts if r.problem]
         moved = {Transition.HOT_TO_WARM, Transition.WARM_TO_COLD}
         moved = {Transition.ARCHIVE} if dataset.form is Form.FILES else moved
@@ -84,7 +84,7 @@ def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: W
 
 
 @pytest.mark.slow
-def test_documents_have_the_schema_drift_of_the_platform(world: World) -> None:
+def test_documents_have_the_schema_drift_of_the_platform(world: InstalledTable) -> None:
     dataset = lifecycle.dataset_named(world.stores, "news")
     unit = Unit("news", NOW - timedelta(days=3), NOW - timedelta(days=2))
     made = [make_document(dataset, unit, n, NOW, (20, 20), 7) for n in range(100)]
@@ -104,7 +104,7 @@ def test_documents_have_the_schema_drift_of_the_platform(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_state_tables_are_filled_and_never_move(world: World) -> None:
+def test_state_tables_are_filled_and_never_move(world: InstalledTable) -> None:
     seed(world.stores, NOW, SMALL, data_class="user_data")
     with world.stores.hot.transaction("count", "state tables") as connection:
         for table in ("user_configurations", "positions", "alert_triggers"):
@@ -113,7 +113,7 @@ def test_state_tables_are_filled_and_never_move(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_rows_depend_only_on_the_seed(world: World) -> None:
+def test_rows_depend_only_on_the_seed(world: InstalledTable) -> None:
     def hashed(seed_number: int) -> tuple[object, ...]:
         with world.stores.hot.transaction("empty", "bars") as connection, connection.cursor() as cursor:
             cursor.execute("TRUNCATE hot.market_bars")
@@ -127,12 +127,12 @@ def test_rows_depend_only_on_the_seed(world: World) -> None:
     assert hashed(1) != hashed(2)
 
 
-def test_rows_option_sets_the_minimum_size(world: World) -> None:
+def test_rows_option_sets_the_minimum_size(world: InstalledTable) -> None:
     seeded = seed_dataset(world.stores, "market_bars", NOW, SeedScale(symbols=5, rows=20_000))
     assert seeded.rows >= 15_600, "the newest session is cut at now"
 
 
 @pytest.mark.slow
-def test_zero_scale_is_rejected(world: World) -> None:
+def test_zero_scale_is_rejected(world: InstalledTable) -> None:
     with pytest.raises(ValueError, match="at least 1"):
         seed(world.stores, NOW, SeedScale(symbols=0))

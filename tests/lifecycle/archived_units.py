@@ -10,7 +10,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering.model import Span, StorageClass, Tier, Transition
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord
@@ -27,7 +27,7 @@ def moto() -> Iterator[Moto]:
         yield running
 
 
-def with_ladder(world: World, *steps: tuple[StorageClass, Span]) -> World:
+def with_ladder(world: InstalledTable, *steps: tuple[StorageClass, Span]) -> InstalledTable:
     dataset = replace(world.dataset, storage=steps)
     kept = tuple(dataset if d.name == dataset.name else d for d in world.stores.policies.datasets)
     stores = replace(world.stores, policies=replace(world.stores.policies, datasets=kept))
@@ -35,7 +35,7 @@ def with_ladder(world: World, *steps: tuple[StorageClass, Span]) -> World:
 
 
 @contextmanager
-def cold_world(settings: Settings) -> Iterator[World]:
+def cold_world(settings: Settings) -> Iterator[InstalledTable]:
     """One old cold unit, one new hot unit, and storage classes of which only the first is due."""
     with open_world(settings) as opened:
         world = with_ladder(opened, (IA, Span(months=36)))
@@ -48,7 +48,7 @@ def cold_world(settings: Settings) -> Iterator[World]:
 
 
 @pytest.fixture
-def glacier(fresh_settings: Settings, moto: Moto) -> Iterator[World]:
+def glacier(fresh_settings: Settings, moto: Moto) -> Iterator[InstalledTable]:
     """The same on a store whose restores take time, with the old unit in deep archive."""
     changed = {"s3_url": moto.url, "s3_access_key": SecretStr(ACCESS_KEY), "s3_secret_key": SecretStr(SECRET_KEY)}
     settings = fresh_settings.model_copy(update=changed)
@@ -62,12 +62,12 @@ def glacier(fresh_settings: Settings, moto: Moto) -> Iterator[World]:
         yield deep
 
 
-def unit(world: World) -> UnitRecord:
+def unit(world: InstalledTable) -> UnitRecord:
     found = world.stores.ledger.unit(world.dataset.name, OLD)
     assert found
     return found
 
 
-def look(world: World, times: int) -> None:
+def look(world: InstalledTable, times: int) -> None:
     for _ in range(times):
         world.stores.objects.stat(world.stores.key(unit(world).location))

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
-from tests.support.setups.table_dataset import World
+from tests.support.setups.table_dataset import InstalledTable
 from tiering import errors
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 
 
-def with_settings(world: World, settings: Settings, **changed: object) -> AbstractContextManager[Stores]:
+def with_settings(world: InstalledTable, settings: Settings, **changed: object) -> AbstractContextManager[Stores]:
     """Open the same stores with some settings changed."""
     return open_stores(settings.model_copy(update=changed), world.stores.policies)
 

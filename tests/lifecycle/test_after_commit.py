@@ -11,7 +11,7 @@ import pytest
 
 from tests.lifecycle.store_failures import assert_clear, with_settings
 from tests.support.fakes import Tripwire, wired
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.lake.lake_file import fetched
@@ -28,19 +28,19 @@ from tiering.stores.postgres.connection import execute, fetch
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         yield opened
 
 
 @pytest.fixture
-def two(fresh_two_database_settings: Settings) -> Iterator[World]:
+def two(fresh_two_database_settings: Settings) -> Iterator[InstalledTable]:
     """A fixture with separate hot and warm databases."""
     with open_world(fresh_two_database_settings) as opened:
         yield opened
 
 
-def after_window(world: World, since: datetime | None = None) -> datetime:
+def after_window(world: InstalledTable, since: datetime | None = None) -> datetime:
     """Return the first minute in which a sweep may destroy what was superseded at `since`.
 
     The default is the wall clock, because Iceberg snapshots have their real age whatever the run's `now` was.
@@ -48,14 +48,14 @@ def after_window(world: World, since: datetime | None = None) -> datetime:
     return add(since or datetime.now(UTC), world.stores.policies.undo_window) + timedelta(minutes=1)
 
 
-def waiting(world: World) -> list[TrashRecord]:
+def waiting(world: InstalledTable) -> list[TrashRecord]:
     return world.stores.ledger.trash(world.dataset.name)
 
 
 # --- holds during a sweep ---------------------------------------------------------------------------------------
 
 
-def superseded(world: World, store: str) -> datetime:
+def superseded(world: InstalledTable, store: str) -> datetime:
     """Supersede one copy in a store, so that it waits for the sweep, and return the start of its unit."""
     day = days_ago(3660 if store == "lake" else 30)
     world.insert_day(day)
@@ -73,7 +73,7 @@ def superseded(world: World, store: str) -> datetime:
     return day
 
 
-def is_there(world: World, item: TrashRecord) -> bool:
+def is_there(world: InstalledTable, item: TrashRecord) -> bool:
     if item.store == "lake":
         return any(world.stores.location(found.key) == item.location for found in world.stores.objects.list("lake/"))
     database = world.stores.hot if item.store == "hot" else world.stores.warm
@@ -81,7 +81,9 @@ def is_there(world: World, item: TrashRecord) -> bool:
         return partitions.exists(connection, item.location)
 
 
-def sweep_struck(world: World, call: str, strike: Callable[[], None], *, at: int = 1, after: bool) -> list[SweepResult]:
+def sweep_struck(
+    world: InstalledTable, call: str, strike: Callable[[], None], *, at: int = 1, after: bool
+) -> list[SweepResult]:
     """Run a sweep, and call `strike` at the `at`-th store call with the given name."""
     wire = Tripwire(strike)
     wire.arm(at, after=after, name=("", call))
@@ -118,7 +120,7 @@ def test_hold_placed_between_listing_and_destruction_is_respected(
 
 
 @pytest.mark.slow
-def test_a_hold_placed_while_a_copy_is_being_destroyed_waits_until_it_is_gone(world: World) -> None:
+def test_a_hold_placed_while_a_copy_is_being_destroyed_waits_until_it_is_gone(world: InstalledTable) -> None:
     superseded(world, "lake")
     (item,) = waiting(world)
     refused: list[errors.TieringError] = []
@@ -151,7 +153,7 @@ def test_a_hold_placed_while_a_copy_is_being_destroyed_waits_until_it_is_gone(wo
 # --- retiring the source ----------------------------------------------------------------------------------------
 
 
-def verified(world: World, days: int) -> int:
+def verified(world: InstalledTable, days: int) -> int:
     """Run one unit's move to warm up to, but not including, its commit."""
     world.insert_day(days_ago(days))
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
@@ -161,7 +163,7 @@ def verified(world: World, days: int) -> int:
 
 
 @pytest.mark.slow
-def test_conflict_while_retiring_the_source_does_not_repeat_the_commit(two: World) -> None:
+def test_conflict_while_retiring_the_source_does_not_repeat_the_commit(two: InstalledTable) -> None:
     two.insert_day(days_ago(0))
     move_id = verified(two, 30)
     rows = two.rows()
@@ -181,7 +183,7 @@ def test_conflict_while_retiring_the_source_does_not_repeat_the_commit(two: Worl
 
 
 @pytest.mark.slow
-def test_crash_recovery_takes_one_query_however_many_moves_were_committed(two: World) -> None:
+def test_crash_recovery_takes_one_query_however_many_moves_were_committed(two: InstalledTable) -> None:
     two.insert_day(days_ago(0))
     statements = []
     for days in ([30], range(31, 36)):
@@ -197,7 +199,7 @@ def test_crash_recovery_takes_one_query_however_many_moves_were_committed(two: W
 
 @pytest.mark.slow
 @pytest.mark.parametrize("at", [1, 2, 3])
-def test_two_movers_retire_the_same_source_concurrently(two: World, at: int) -> None:
+def test_two_movers_retire_the_same_source_concurrently(two: InstalledTable, at: int) -> None:
     """The second runs after each statement of the first, and either times out on the lock or finds the work done."""
     two.insert_day(days_ago(0))
     move_id = verified(two, 30)
@@ -227,7 +229,7 @@ def test_two_movers_retire_the_same_source_concurrently(two: World, at: int) -> 
 
 
 @pytest.mark.slow
-def test_undo_window_counts_from_the_run_that_commits(world: World) -> None:
+def test_undo_window_counts_from_the_run_that_commits(world: InstalledTable) -> None:
     """A run planned the move long ago and crashed. The old copy is superseded only when the move commits."""
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
@@ -242,7 +244,7 @@ def test_undo_window_counts_from_the_run_that_commits(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_table_locked_by_a_reader_does_not_stop_the_sweep(world: World) -> None:
+def test_table_locked_by_a_reader_does_not_stop_the_sweep(world: InstalledTable) -> None:
     for days in (30, 31, 32, 0):
         world.insert_day(days_ago(days))
     world.run(Transition.HOT_TO_WARM)
@@ -257,7 +259,7 @@ def test_table_locked_by_a_reader_does_not_stop_the_sweep(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_bucket_other_than_the_one_in_the_ledger_is_rejected(world: World, fresh_settings: Settings) -> None:
+def test_bucket_other_than_the_one_in_the_ledger_is_rejected(world: InstalledTable, fresh_settings: Settings) -> None:
     """A location in another bucket is never treated as a key in this one, and nothing is recorded as destroyed."""
     superseded(world, "lake")
     (item,) = waiting(world)

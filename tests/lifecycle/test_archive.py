@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 import pytest
 
 from tests.lifecycle.archived_units import DEEP, IA, LOOKS, OLD, cold_world, glacier, look, moto, unit, with_ladder
-from tests.support.setups.table_dataset import World
+from tests.support.setups.table_dataset import InstalledTable
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
@@ -25,25 +25,25 @@ __all__ = ["glacier", "moto"]
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with cold_world(fresh_settings) as opened:
         yield opened
 
 
-def object_class(world: World) -> str:
+def object_class(world: InstalledTable) -> str:
     return world.stores.objects.stat(world.stores.key(unit(world).location)).storage_class
 
 
-def in_lake(world: World) -> set[str]:
+def in_lake(world: InstalledTable) -> set[str]:
     return {file.location for file in world.stores.lake.files(world.dataset.name)}
 
 
-def read(world: World) -> None:
+def read(world: InstalledTable) -> None:
     with fetched(world.stores, unit(world)):
         pass
 
 
-def test_cold_object_moves_through_the_storage_classes(world: World) -> None:
+def test_cold_object_moves_through_the_storage_classes(world: InstalledTable) -> None:
     rows, location = world.rows(), unit(world).location
     (receipt,) = world.run(Transition.ARCHIVE)
     assert (receipt.state, receipt.row_count) == (State.COMMITTED, 60)
@@ -66,7 +66,7 @@ def test_cold_object_moves_through_the_storage_classes(world: World) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("done", ["copy", "verify"])
-def test_crashed_archive_move_is_resumed(world: World, done: str) -> None:
+def test_crashed_archive_move_is_resumed(world: InstalledTable, done: str) -> None:
     """The run changed the storage class and crashed before recording it."""
     (move_id,) = world.begin(Transition.ARCHIVE)
     record = lifecycle.run_moves(world.stores, [move_id], world.now, "dead", [MoveStep.SEAL])[0].record
@@ -82,7 +82,7 @@ def test_crashed_archive_move_is_resumed(world: World, done: str) -> None:
 
 
 @pytest.mark.slow
-def test_object_that_differs_from_the_ledger_is_quarantined(world: World) -> None:
+def test_object_that_differs_from_the_ledger_is_quarantined(world: InstalledTable) -> None:
     (move_id,) = world.begin(Transition.ARCHIVE)
     lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.SEAL])
     key = world.stores.key(unit(world).location)
@@ -94,7 +94,7 @@ def test_object_that_differs_from_the_ledger_is_quarantined(world: World) -> Non
 
 
 @pytest.mark.slow
-def test_reading_deep_archive_fails_fast_and_requests_one_restore(glacier: World) -> None:
+def test_reading_deep_archive_fails_fast_and_requests_one_restore(glacier: InstalledTable) -> None:
     stores, now = glacier.stores, glacier.now
     with pytest.raises(errors.InDeepArchive, match="deep archive"):
         read(glacier)
@@ -120,7 +120,7 @@ def test_reading_deep_archive_fails_fast_and_requests_one_restore(glacier: World
 
 
 @pytest.mark.slow
-def test_restore_is_requested_by_range_or_prefix(glacier: World) -> None:
+def test_restore_is_requested_by_range_or_prefix(glacier: InstalledTable) -> None:
     stores, now = glacier.stores, glacier.now
     look(glacier, LOOKS)
     after = OLD + timedelta(days=1)
@@ -137,7 +137,7 @@ def test_restore_is_requested_by_range_or_prefix(glacier: World) -> None:
 
 
 @pytest.mark.slow
-def test_an_archived_unit_expires_without_being_read(glacier: World) -> None:
+def test_an_archived_unit_expires_without_being_read(glacier: InstalledTable) -> None:
     at: datetime = OLD + timedelta(days=11 * 366)
     location = unit(glacier).location
     glacier.insert_day(at.replace(hour=0, minute=0) - timedelta(days=1))

@@ -14,7 +14,7 @@ from contextlib import suppress
 import pytest
 
 import tiering.sql
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle.compliance.audit import anchor_head, check_chain
 from tiering.settings import Settings
@@ -36,19 +36,19 @@ while True:
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         write(opened, 6)
         yield opened
 
 
-def write(world: World, count: int, actor: str = "test") -> None:
+def write(world: InstalledTable, count: int, actor: str = "test") -> None:
     for number in range(count):
         with world.stores.warm.transaction("write", "audit") as connection:
             audit(connection, actor, "look", "market_bars", NOW, {"number": number, "text": 'ü "quoted" \\'})
 
 
-def tamper(world: World, *statements: str) -> None:
+def tamper(world: InstalledTable, *statements: str) -> None:
     """Change rows with all triggers disabled, as only a superuser can."""
     with world.stores.warm.transaction("tamper", "audit") as connection:
         execute(connection, "SET LOCAL session_replication_role = replica")
@@ -56,11 +56,11 @@ def tamper(world: World, *statements: str) -> None:
             execute(connection, statement)
 
 
-def found(world: World) -> list[str]:
+def found(world: InstalledTable) -> list[str]:
     return [finding.subject for finding in check_chain(world.stores)]
 
 
-def test_moves_are_recorded_in_an_intact_chain(world: World) -> None:
+def test_moves_are_recorded_in_an_intact_chain(world: InstalledTable) -> None:
     for days in (30, 31, 900):
         world.insert_day(days_ago(days))
     world.run()
@@ -76,19 +76,19 @@ def test_moves_are_recorded_in_an_intact_chain(world: World) -> None:
     assert found(world) == []
 
 
-def test_edited_row_is_detected(world: World) -> None:
+def test_edited_row_is_detected(world: InstalledTable) -> None:
     tamper(world, "UPDATE tiering.audit SET actor = 'nobody' WHERE audit_id = 3")
     assert found(world)[0] == "audit row 3"
 
 
-def test_row_deleted_in_the_middle_is_detected(world: World) -> None:
+def test_row_deleted_in_the_middle_is_detected(world: InstalledTable) -> None:
     tamper(world, "DELETE FROM tiering.audit WHERE audit_id = 3")
     assert found(world) == ["audit row 3"]
     tamper(world, "DELETE FROM tiering.audit_chain WHERE audit_id = 3")
     assert found(world)[0] == "audit link 3"
 
 
-def test_swapped_rows_are_detected(world: World) -> None:
+def test_swapped_rows_are_detected(world: InstalledTable) -> None:
     tamper(
         world,
         """UPDATE tiering.audit SET details = CASE audit_id WHEN 3 THEN (SELECT details FROM tiering.audit WHERE
@@ -97,12 +97,12 @@ def test_swapped_rows_are_detected(world: World) -> None:
     assert found(world)[0] == "audit row 3"
 
 
-def test_row_inserted_without_the_trigger_is_detected(world: World) -> None:
+def test_row_inserted_without_the_trigger_is_detected(world: InstalledTable) -> None:
     tamper(world, "INSERT INTO tiering.audit (actor, action, dataset) VALUES ('nobody', 'look', 'x')")
     assert found(world) == ["audit row 8"]
 
 
-def test_truncation_is_detected_by_the_anchors(world: World) -> None:
+def test_truncation_is_detected_by_the_anchors(world: InstalledTable) -> None:
     anchor_head(world.stores, NOW)
     write(world, 2)
     anchor_head(world.stores, NOW)
@@ -124,14 +124,14 @@ def test_truncation_is_detected_by_the_anchors(world: World) -> None:
         "INSERT INTO tiering.audit_chain VALUES (99, 99, '')",
     ],
 )
-def test_sql_statements_cannot_change_the_trail_or_the_chain(world: World, statement: str) -> None:
+def test_sql_statements_cannot_change_the_trail_or_the_chain(world: InstalledTable, statement: str) -> None:
     with pytest.raises(errors.AccessDenied), world.stores.warm.transaction("try", "audit") as connection:
         execute(connection, statement)
     assert found(world) == []
 
 
 @pytest.mark.slow
-def test_eight_concurrent_writers_make_one_chain(world: World) -> None:
+def test_eight_concurrent_writers_make_one_chain(world: InstalledTable) -> None:
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda name: write(world, 40, f"writer {name}"), range(8)))
     with world.stores.warm.transaction("count", "audit") as connection:
@@ -140,7 +140,7 @@ def test_eight_concurrent_writers_make_one_chain(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_writers_that_hold_other_locks_do_not_deadlock(world: World) -> None:
+def test_writers_that_hold_other_locks_do_not_deadlock(world: InstalledTable) -> None:
     """Commits that hold the publish lock or the hold table, as export and expire do, in either order."""
     publish = "SELECT pg_advisory_xact_lock(hashtextextended('tiering.publish.market_bars', 0))"
     share = "LOCK TABLE tiering.hold IN SHARE MODE"
@@ -158,7 +158,7 @@ def test_writers_that_hold_other_locks_do_not_deadlock(world: World) -> None:
     assert found(world) == []
 
 
-def test_a_rolled_back_row_leaves_no_gap(world: World) -> None:
+def test_a_rolled_back_row_leaves_no_gap(world: InstalledTable) -> None:
     with suppress(ZeroDivisionError), world.stores.warm.transaction("write", "audit") as connection:
         audit(connection, "test", "look", "market_bars", None, {})
         execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")
@@ -168,7 +168,7 @@ def test_a_rolled_back_row_leaves_no_gap(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_writers_killed_at_commit_leave_complete_links(world: World, fresh_settings: Settings) -> None:
+def test_writers_killed_at_commit_leave_complete_links(world: InstalledTable, fresh_settings: Settings) -> None:
     for _ in range(3):
         writers = []
         for _ in range(3):
@@ -190,7 +190,7 @@ def test_writers_killed_at_commit_leave_complete_links(world: World, fresh_setti
 
 
 @pytest.mark.slow
-def test_ledger_that_predates_the_chain_is_adopted(world: World) -> None:
+def test_ledger_that_predates_the_chain_is_adopted(world: InstalledTable) -> None:
     tamper(
         world,
         "DROP TRIGGER audit_is_linked ON tiering.audit",
@@ -215,7 +215,7 @@ def test_ledger_that_predates_the_chain_is_adopted(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_hashes_do_not_depend_on_session_settings(world: World) -> None:
+def test_hashes_do_not_depend_on_session_settings(world: InstalledTable) -> None:
     """A session's time zone and date style change the text of a timestamp, but must not change the hash."""
     with world.stores.warm.transaction("write", "audit") as connection:
         execute(connection, "SET LOCAL TimeZone = 'Asia/Shanghai'; SET LOCAL DateStyle = 'German'")

@@ -11,7 +11,7 @@ from decimal import Decimal
 import pytest
 
 from tests.support.fakes import Tripwire, wired
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle.maintenance.backfill import BackfillResult, backfill
 from tiering.model import Tier, Transition, Unit
@@ -28,7 +28,7 @@ OLD = days_ago(900)
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         opened.insert_day(days_ago(1), symbols=1, minutes=1)
         yield opened
@@ -55,11 +55,11 @@ def lines(day: datetime, close: str = "10.5", minutes: int = 5) -> bytes:
     return encode_rows(bars, TYPES)
 
 
-def write(world: World, *parts: bytes, stores: Stores | None = None) -> BackfillResult:
+def write(world: InstalledTable, *parts: bytes, stores: Stores | None = None) -> BackfillResult:
     return backfill(stores or world.stores, world.dataset, COLUMNS, parts, NOW, "test")
 
 
-def closes(world: World, day: datetime) -> dict[str, int]:
+def closes(world: InstalledTable, day: datetime) -> dict[str, int]:
     """Count one day's rows by closing price, across all tiers."""
     end = day + timedelta(days=1)
     statement = f"""SELECT close::VARCHAR AS close, count(*) AS count FROM market_bars
@@ -67,13 +67,13 @@ def closes(world: World, day: datetime) -> dict[str, int]:
     return {str(Decimal(row["close"]).normalize()): row["count"] for row in query(world.stores, statement).to_pylist()}
 
 
-def home(world: World, day: datetime) -> tuple[Tier, int, int]:
+def home(world: InstalledTable, day: datetime) -> tuple[Tier, int, int]:
     found = world.stores.ledger.unit(world.dataset.name, day)
     assert found is not None
     return found.tier, found.unit.generation, found.row_count
 
 
-def test_first_and_next_generation(world: World) -> None:
+def test_first_and_next_generation(world: InstalledTable) -> None:
     assert write(world, lines(OLD, "1"), lines(OLD, "10.5")) == BackfillResult(
         (Unit("market_bars", OLD, OLD + timedelta(days=1)),), 5
     )
@@ -87,7 +87,7 @@ def test_first_and_next_generation(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_units_in_any_tier_end_up_in_the_lake(world: World) -> None:
+def test_units_in_any_tier_end_up_in_the_lake(world: InstalledTable) -> None:
     """Hot units, warm units and units with late rows all end up in the lake, with each row once."""
     hot, warm, late = days_ago(901), days_ago(902), days_ago(903)
     for day in (warm, late):
@@ -102,7 +102,7 @@ def test_units_in_any_tier_end_up_in_the_lake(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_invalid_backfill_is_rejected_before_any_write(world: World) -> None:
+def test_invalid_backfill_is_rejected_before_any_write(world: InstalledTable) -> None:
     with pytest.raises(errors.PermanentError, match="is not due for the lake until"):
         write(world, lines(OLD), lines(days_ago(3)))
     with pytest.raises(errors.SchemaMismatch):
@@ -111,13 +111,13 @@ def test_invalid_backfill_is_rejected_before_any_write(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_rows_that_fail_the_checkpoint_are_visible_and_reported(world: World) -> None:
+def test_rows_that_fail_the_checkpoint_are_visible_and_reported(world: InstalledTable) -> None:
     with pytest.raises(errors.VerificationError, match="tiering release"):
         write(world, lines(OLD, "-1"))
     assert closes(world, OLD) == {"-1": 5}
 
 
-def _die(settings: Settings, world: World, day: datetime, at: int, after: bool) -> None:
+def _die(settings: Settings, world: InstalledTable, day: datetime, at: int, after: bool) -> None:
     with open_stores(settings, world.stores.policies) as stores:
         wire = Tripwire()
         wire.arm(at, after=after)
@@ -125,7 +125,7 @@ def _die(settings: Settings, world: World, day: datetime, at: int, after: bool) 
 
 
 @pytest.mark.slow
-def test_kill_leaves_all_or_none_of_the_rows_visible(world: World, fresh_settings: Settings) -> None:
+def test_kill_leaves_all_or_none_of_the_rows_visible(world: InstalledTable, fresh_settings: Settings) -> None:
     wire = Tripwire()
     wire.arm(None)
     write(world, lines(OLD), stores=wired(world.stores, wire))
@@ -144,7 +144,7 @@ def test_kill_leaves_all_or_none_of_the_rows_visible(world: World, fresh_setting
 
 
 @pytest.mark.slow
-def test_it_works_after_an_upgrade_before_the_late_guard_is_installed(world: World) -> None:
+def test_it_works_after_an_upgrade_before_the_late_guard_is_installed(world: InstalledTable) -> None:
     with world.stores.hot.transaction("drop", "the guard") as connection, connection.cursor() as cursor:
         cursor.execute(
             """DROP TABLE tiering.late_unit, tiering.late_rule CASCADE;

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 from tests.support.setups.lake_table import outside_catalog
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
@@ -37,7 +37,7 @@ def settings(request: pytest.FixtureRequest) -> Settings:
 
 
 @pytest.fixture
-def world(settings: Settings) -> Iterator[World]:
+def world(settings: Settings) -> Iterator[InstalledTable]:
     with open_world(settings) as opened:
         alter(
             opened,
@@ -50,14 +50,14 @@ def world(settings: Settings) -> Iterator[World]:
         yield opened
 
 
-def alter(world: World, *statements: str) -> None:
+def alter(world: InstalledTable, *statements: str) -> None:
     """Alter the hot table as a user would, dropping the view first where PostgreSQL requires it."""
     with world.stores.hot.transaction("alter", "by hand") as connection:
         for statement in statements:
             execute(connection, statement)
 
 
-def insert(world: World, day: datetime, names: str, values: str) -> None:
+def insert(world: InstalledTable, day: datetime, names: str, values: str) -> None:
     """Insert three rows of a day with these columns besides the key."""
     with world.stores.hot.transaction("insert", str(day)) as connection:
         execute(
@@ -68,14 +68,14 @@ def insert(world: World, day: datetime, names: str, values: str) -> None:
         )
 
 
-def settle_all(world: World) -> None:
+def settle_all(world: InstalledTable) -> None:
     install.install_dataset(world.stores, world.dataset)
     for transition in ALL:
         for receipt in world.run(transition):
             assert receipt.state is State.COMMITTED, receipt
 
 
-def in_lake(world: World, settings: Settings, column: str) -> dict[str, list[Any]]:
+def in_lake(world: InstalledTable, settings: Settings, column: str) -> dict[str, list[Any]]:
     """Read one column of the whole lake with our query engine, DuckDB's Iceberg reader and PyIceberg."""
     statement = f"SELECT ts, symbol, {column} AS v FROM %s ORDER BY ts, symbol"
     ours = query(world.stores, statement % "market_bars WHERE ts < TIMESTAMPTZ '2022-06-01 00:00:00+00'")
@@ -94,12 +94,12 @@ def values(table: pa.Table, column: str) -> list[Any]:
     return [str(value) if value is not None else None for value in table.column(column).to_pylist()]
 
 
-def field_ids(world: World) -> dict[str, int]:
+def field_ids(world: InstalledTable) -> dict[str, int]:
     return {c.name: c.field_id for c in columns.read_layout(world.stores, world.dataset).stored}
 
 
 @pytest.mark.slow
-def test_columns_change_and_old_files_are_read_by_field_id(world: World, settings: Settings) -> None:
+def test_columns_change_and_old_files_are_read_by_field_id(world: InstalledTable, settings: Settings) -> None:
     insert(world, days_ago(OLD), NAMES, "1, 9, 0.5, s, s, s, 'old', s + 0.25, 5")
     with world.stores.hot.transaction("special", "values") as connection:
         execute(connection, "UPDATE hot.market_bars SET fee = 'NaN' WHERE symbol = 'S3'")
@@ -133,7 +133,7 @@ def test_columns_change_and_old_files_are_read_by_field_id(world: World, setting
 
 
 @pytest.mark.slow
-def test_late_rows_merge_into_a_file_with_old_column_names(world: World) -> None:
+def test_late_rows_merge_into_a_file_with_old_column_names(world: InstalledTable) -> None:
     insert(world, days_ago(OLD), NAMES, "1, 9, 0.5, s, s, s, 'old', 'NaN', 5")
     settle_all(world)
     alter(
@@ -162,7 +162,7 @@ def test_late_rows_merge_into_a_file_with_old_column_names(world: World) -> None
 
 
 @pytest.mark.slow
-def test_warm_units_follow_schema_changes_without_loss(world: World) -> None:
+def test_warm_units_follow_schema_changes_without_loss(world: InstalledTable) -> None:
     """Two columns swap names and one is added, while units are warm, compressed or in the middle of a move."""
     for age in (30, 40, 50):
         insert(world, days_ago(age), NAMES, "1, 9, 0.5, s, s, s, 'a', 2, 7")
@@ -202,7 +202,7 @@ def test_warm_units_follow_schema_changes_without_loss(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_open_moves_keep_the_default_of_a_column_that_is_added_meanwhile(world: World) -> None:
+def test_open_moves_keep_the_default_of_a_column_that_is_added_meanwhile(world: InstalledTable) -> None:
     steps = (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY)
     for age in (OLD, MIDDLE, 40, 30):
         insert(world, days_ago(age), NAMES, "1, 9, 0.5, s, s, s, 'old', 2, 7")
@@ -225,7 +225,7 @@ def test_open_moves_keep_the_default_of_a_column_that_is_added_meanwhile(world: 
 
 
 @pytest.mark.slow
-def test_wider_types_are_followed(world: World, settings: Settings) -> None:
+def test_wider_types_are_followed(world: InstalledTable, settings: Settings) -> None:
     insert(world, days_ago(OLD), NAMES, "1, 9, 0.5, s, s, s, 'a', s, 2147483647")
     install.install_dataset(world.stores, world.dataset)
     for transition in ALL:
@@ -251,7 +251,7 @@ def test_wider_types_are_followed(world: World, settings: Settings) -> None:
     assert fsck(world.stores, NOW, deep=True).findings == ()
 
 
-def test_incompatible_type_change_quarantines_the_affected_units(world: World) -> None:
+def test_incompatible_type_change_quarantines_the_affected_units(world: InstalledTable) -> None:
     insert(world, days_ago(OLD), NAMES, "1, 9, 0.5, s, s, s, 'a', s, 5")
     install.install_dataset(world.stores, world.dataset)
     world.run(Transition.HOT_TO_WARM)
@@ -272,7 +272,7 @@ def test_incompatible_type_change_quarantines_the_affected_units(world: World) -
 
 
 @pytest.mark.slow
-def test_recreated_table_with_other_attnums_keeps_its_field_ids(world: World) -> None:
+def test_recreated_table_with_other_attnums_keeps_its_field_ids(world: InstalledTable) -> None:
     settle_all(world)
     before = field_ids(world)
     alter(world, *recreate(swapped=True))
@@ -281,7 +281,7 @@ def test_recreated_table_with_other_attnums_keeps_its_field_ids(world: World) ->
 
 
 @pytest.mark.slow
-def test_a_restored_table_that_lacks_a_column_is_refused(world: World) -> None:
+def test_a_restored_table_that_lacks_a_column_is_refused(world: InstalledTable) -> None:
     settle_all(world)
     before = field_ids(world)
     alter(world, *recreate(swapped=False), "ALTER TABLE hot.market_bars RENAME COLUMN amount TO turnover")

@@ -17,7 +17,7 @@ from tests.support.growth import calls
 from tests.support.seeds import choose_seed
 from tests.support.setups.document_dataset import open_documents, raw
 from tests.support.setups.lake_table import outside_catalog
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.maintenance.compact import CompactionResult, compact
@@ -33,7 +33,7 @@ COLD = (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD)
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         for age in (*DAYS, 0):
             opened.insert_day(days_ago(age))
@@ -43,16 +43,16 @@ def world(fresh_settings: Settings) -> Iterator[World]:
         yield opened
 
 
-def join(world: World, **limits: int) -> list[CompactionResult]:
+def join(world: InstalledTable, **limits: int) -> list[CompactionResult]:
     return compact(world.stores, world.dataset, "test", **limits)
 
 
-def published(world: World) -> int:
+def published(world: InstalledTable) -> int:
     """Count the files that Iceberg readers open."""
     return len(world.stores.lake.files("market_bars"))
 
 
-def rows(world: World) -> list[dict[str, object]]:
+def rows(world: InstalledTable) -> list[dict[str, object]]:
     return query(world.stores, "SELECT * FROM market_bars ORDER BY ALL").to_pylist()
 
 
@@ -60,7 +60,7 @@ def in_iceberg(settings: Settings) -> int:
     return int(outside_catalog(settings).load_table(("lake", "market_bars")).scan().to_arrow().num_rows)
 
 
-def late_row(world: World, age: int) -> None:
+def late_row(world: InstalledTable, age: int) -> None:
     with world.stores.hot.transaction("late", "row") as connection:
         execute(
             connection,
@@ -69,7 +69,9 @@ def late_row(world: World, age: int) -> None:
         )
 
 
-def test_small_files_become_one_and_every_reader_sees_the_same_rows(world: World, fresh_settings: Settings) -> None:
+def test_small_files_become_one_and_every_reader_sees_the_same_rows(
+    world: InstalledTable, fresh_settings: Settings
+) -> None:
     before, units = rows(world), world.stores.ledger.units("market_bars")
     assert published(world) == 4
     assert [one.files for one in compact(world.stores, world.dataset, "test", dry_run=True)] == [4]
@@ -84,7 +86,7 @@ def test_small_files_become_one_and_every_reader_sees_the_same_rows(world: World
     assert fsck(world.stores, NOW, deep=True).findings == ()
 
 
-def test_a_query_reads_the_compacted_file_or_else_its_parts(world: World) -> None:
+def test_a_query_reads_the_compacted_file_or_else_its_parts(world: InstalledTable) -> None:
     before, objects = rows(world), world.stores.objects
     [done] = join(world)
     one_day = f"SELECT count(*) AS n FROM market_bars WHERE ts < '{days_ago(802):%F}'"
@@ -102,7 +104,7 @@ def test_a_query_reads_the_compacted_file_or_else_its_parts(world: World) -> Non
 
 
 @pytest.mark.slow
-def test_the_ledger_is_read_as_often_for_two_groups_as_for_one(world: World) -> None:
+def test_the_ledger_is_read_as_often_for_two_groups_as_for_one(world: InstalledTable) -> None:
     largest = max(file.size_bytes for file in world.stores.lake.files("market_bars"))
     groups = []
     reads = calls(lambda: groups.extend(join(world, target_bytes=2 * largest)), "fingerprint_from_json")
@@ -113,7 +115,7 @@ def test_the_ledger_is_read_as_often_for_two_groups_as_for_one(world: World) -> 
 
 @pytest.mark.slow
 def test_merge_splits_the_compacted_file_and_the_next_run_compacts_again(
-    world: World, fresh_settings: Settings
+    world: InstalledTable, fresh_settings: Settings
 ) -> None:
     join(world)
     late_row(world, 802)
@@ -129,7 +131,7 @@ def test_merge_splits_the_compacted_file_and_the_next_run_compacts_again(
 
 
 @pytest.mark.slow
-def test_compacted_unit_expires_on_its_own_date(world: World, fresh_settings: Settings) -> None:
+def test_compacted_unit_expires_on_its_own_date(world: InstalledTable, fresh_settings: Settings) -> None:
     join(world)
     first = days_ago(803) + timedelta(days=1)
     later = first.replace(year=first.year + 10) + timedelta(hours=1)
@@ -146,7 +148,7 @@ def test_compacted_unit_expires_on_its_own_date(world: World, fresh_settings: Se
 
 
 @pytest.mark.slow
-def test_files_with_different_schemas_are_compacted(world: World, fresh_settings: Settings) -> None:
+def test_files_with_different_schemas_are_compacted(world: InstalledTable, fresh_settings: Settings) -> None:
     from tiering.lifecycle import install
 
     with world.stores.hot.transaction("alter", "by hand") as connection:
@@ -187,7 +189,7 @@ def test_documents_are_compacted(fresh_settings: Settings) -> None:
 
 
 @pytest.mark.slow
-def test_a_damaged_part_is_refused_and_nothing_changes(world: World) -> None:
+def test_a_damaged_part_is_refused_and_nothing_changes(world: InstalledTable) -> None:
     record = world.stores.ledger.units("market_bars")[1]
     key = world.stores.key(record.location)
     client = world.stores.objects._client
@@ -200,7 +202,7 @@ def test_a_damaged_part_is_refused_and_nothing_changes(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_kill_never_loses_or_duplicates_rows(fresh_settings: Settings, world: World) -> None:
+def test_kill_never_loses_or_duplicates_rows(fresh_settings: Settings, world: InstalledTable) -> None:
     before = rows(world)
     seed = choose_seed()
     dice = random.Random(seed)

@@ -11,8 +11,8 @@ from pydantic import SecretStr
 
 from tests.lifecycle.archived_units import DEEP, IA, LOOKS, OLD, glacier, look, moto, unit
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.support.setups.personal_data import PERSON, People, open_people
-from tests.support.setups.table_dataset import NOW, World, days_ago
+from tests.support.setups.personal_data import PERSON, PersonalDatasets, open_people
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
 from tiering.erasure.api import erase
 from tiering.erasure.plan import DataSubject
@@ -32,7 +32,7 @@ READY = NOW + timedelta(hours=12)
 REQUESTED = f"cold, restore requested, ready about {READY:%Y-%m-%d %H:%M}Z"
 
 
-def put_back(world: World) -> None:
+def put_back(world: InstalledTable) -> None:
     """Let the restore of the old unit's object expire."""
     objects, key = world.stores.objects, world.stores.key(unit(world).location)
     objects._client.copy_object(
@@ -44,7 +44,7 @@ def put_back(world: World) -> None:
     )
 
 
-def test_merge_into_deep_archive_resumes_after_the_restore(glacier: World) -> None:
+def test_merge_into_deep_archive_resumes_after_the_restore(glacier: InstalledTable) -> None:
     range_of = (glacier.stores, glacier.dataset, OLD, OLD + timedelta(days=1))
     glacier.insert_day(OLD, symbols=5)
     rows = glacier.rows
@@ -70,7 +70,7 @@ def test_merge_into_deep_archive_resumes_after_the_restore(glacier: World) -> No
 
 
 @pytest.fixture
-def people(fresh_settings: Settings, moto: Moto) -> Iterator[People]:
+def people(fresh_settings: Settings, moto: Moto) -> Iterator[PersonalDatasets]:
     """Users whose old activity is in deep archive."""
     changed = {"s3_url": moto.url, "s3_access_key": SecretStr(ACCESS_KEY), "s3_secret_key": SecretStr(SECRET_KEY)}
     with open_people(fresh_settings.model_copy(update=changed)) as opened:
@@ -87,11 +87,11 @@ def people(fresh_settings: Settings, moto: Moto) -> Iterator[People]:
         yield deep
 
 
-def archived(people: People) -> list[UnitRecord]:
+def archived(people: PersonalDatasets) -> list[UnitRecord]:
     return [u for u in people.stores.ledger.units("user_activity") if u.tier is Tier.COLD]
 
 
-def test_erasure_in_deep_archive_resumes_after_the_restore(people: People) -> None:
+def test_erasure_in_deep_archive_resumes_after_the_restore(people: PersonalDatasets) -> None:
     def look_at_all() -> None:
         for record in archived(people):
             for _ in range(LOOKS):

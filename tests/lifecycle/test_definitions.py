@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.support.setups.installation import NOW, Installation, days_ago
-from tests.support.setups.shop import FAMILY, Shop
+from tests.support.setups.shop import FAMILY, OrdersInstallation
 from tiering import errors
 from tiering.access import open_sync_access
 from tiering.context import opened
@@ -23,7 +23,7 @@ def events(old, new):
 
 
 def open_shop(settings, directory):
-    shop = Shop.open(settings, directory)
+    shop = OrdersInstallation.open(settings, directory)
     shop.both("ALTER TABLE events ADD seen timestamptz; UPDATE events SET seen = at + interval '40 d'")
     shop.own("CREATE TABLE copy (LIKE events INCLUDING ALL)")
     return shop
@@ -261,7 +261,7 @@ datasets:
 """
 
 
-class Site(Installation):
+class EditableInstallation(Installation):
     def set_policy(self, *replacements):
         text = COLLECTION
         for old, new in replacements:
@@ -274,7 +274,7 @@ class Site(Installation):
 @pytest.fixture
 def site(fresh_settings, tmp_path):
     """100 documents are cold, 100 warm, and 100 hot."""
-    site = Site.on(fresh_settings, tmp_path)
+    site = EditableInstallation.on(fresh_settings, tmp_path)
     times = [days_ago(days) + timedelta(seconds=n) for days in (600, 200, 1) for n in range(100)]
     with site.mongo() as database:
         database.pageViews.insert_many(
@@ -309,7 +309,7 @@ def test_the_definition_of_a_collection_is_pinned(site):
 
 @slow
 def test_a_field_that_is_declared_later_has_its_values_in_older_lake_files(fresh_settings, tmp_path):
-    site = Site.on(fresh_settings, tmp_path)
+    site = EditableInstallation.on(fresh_settings, tmp_path)
 
     def add_and_move(fields, ages):
         site.set_policy(("1mo, fields: {a: long, b: long}", f"1d, fields: {fields}"))

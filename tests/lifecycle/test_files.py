@@ -11,7 +11,7 @@ from multiprocessing.connection import Connection
 import pytest
 
 from tests.support.children import GO, Child
-from tests.support.setups.file_dataset import POLICIES, Files
+from tests.support.setups.file_dataset import POLICIES, InstalledFiles
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -27,18 +27,18 @@ from tiering.stores.opening import open_stores
 
 
 @pytest.fixture
-def files(fresh_settings: Settings) -> Iterator[Files]:
+def files(fresh_settings: Settings) -> Iterator[InstalledFiles]:
     policies = parse_policies(POLICIES, "test")
     with open_stores(fresh_settings, policies) as stores:
         install_schemas(stores)
         dataset = lifecycle.dataset_named(stores, "charts")
         # All objects of a test must fall into one unit, which is one day.
         wait_until(lambda: f"{datetime.now(UTC):%H:%M}" != "23:59", "the next day")
-        yield Files(stores, dataset, unit_of(datetime.now(UTC), dataset.unit)[0])
+        yield InstalledFiles(stores, dataset, unit_of(datetime.now(UTC), dataset.unit)[0])
 
 
 @pytest.mark.slow
-def test_objects_change_class_and_keep_their_age(files: Files, caplog) -> None:
+def test_objects_change_class_and_keep_their_age(files: InstalledFiles, caplog) -> None:
     for number in range(30):
         files.write(f"a{number}", b"x" * number, Metadata={"desk": "7"})
     assert files.plan(files.after(days=20)).moves == ()
@@ -63,14 +63,14 @@ def test_objects_change_class_and_keep_their_age(files: Files, caplog) -> None:
     assert files.stores.files._head("charts/a3")["Metadata"]["desk"] == "7"
 
 
-def test_old_unit_goes_straight_to_its_class(files: Files) -> None:
+def test_old_unit_goes_straight_to_its_class(files: InstalledFiles) -> None:
     files.write("a")
     files.run(files.after(days=800))
     assert files.classes() == {"a": "DEEP_ARCHIVE"}
 
 
 @pytest.mark.slow
-def test_objects_overwritten_or_deleted_meanwhile_are_skipped(files: Files) -> None:
+def test_objects_overwritten_or_deleted_meanwhile_are_skipped(files: InstalledFiles) -> None:
     for name in ("over", "gone", "kept", "early"):
         files.write(name)
     at = files.after(days=40)
@@ -93,7 +93,7 @@ def test_objects_overwritten_or_deleted_meanwhile_are_skipped(files: Files) -> N
     assert files.body("over") == b"a new chart"
 
 
-def test_unversioned_bucket_is_rejected(files: Files, fresh_settings: Settings) -> None:
+def test_unversioned_bucket_is_rejected(files: InstalledFiles, fresh_settings: Settings) -> None:
     with open_stores(
         fresh_settings.model_copy(update={"files_bucket": fresh_settings.backup_bucket}), files.stores.policies
     ) as stores:
@@ -103,7 +103,7 @@ def test_unversioned_bucket_is_rejected(files: Files, fresh_settings: Settings) 
             other.run(files.after(days=40))
 
 
-def test_expired_objects_are_deleted_only_by_the_sweep(files: Files) -> None:
+def test_expired_objects_are_deleted_only_by_the_sweep(files: InstalledFiles) -> None:
     for name in ("a", "b", "over"):
         files.write(name)
     at = files.after(days=5 * 366)
@@ -126,7 +126,7 @@ def test_expired_objects_are_deleted_only_by_the_sweep(files: Files) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("storage_class", ["STANDARD", "STANDARD_IA"])
-def test_expired_objects_are_kept_once_the_expiry_is_undone(files: Files, storage_class: str) -> None:
+def test_expired_objects_are_kept_once_the_expiry_is_undone(files: InstalledFiles, storage_class: str) -> None:
     files.write("a")
     if storage_class != "STANDARD":
         files.run(files.after(days=40))
@@ -141,7 +141,7 @@ def test_expired_objects_are_kept_once_the_expiry_is_undone(files: Files, storag
     assert files.classes() == {}
 
 
-def test_a_hold_keeps_objects_past_their_retention(files: Files) -> None:
+def test_a_hold_keeps_objects_past_their_retention(files: InstalledFiles) -> None:
     files.write("a")
     at = files.after(days=5 * 366)
     files.run(files.after(days=800))
@@ -167,7 +167,7 @@ def carry_out(line: Connection, settings: Settings, move_id: int, at: datetime) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
-def test_next_run_finishes_a_killed_move(files: Files, fresh_settings: Settings, share: float) -> None:
+def test_next_run_finishes_a_killed_move(files: InstalledFiles, fresh_settings: Settings, share: float) -> None:
     count = 80
     for number in range(count):
         files.write(f"k{number}", b"%d" % number)
@@ -201,7 +201,7 @@ def test_next_run_finishes_a_killed_move(files: Files, fresh_settings: Settings,
     assert all(row.created_at < files.after(days=1) for row in files.rows())
 
 
-def test_concurrent_runs_change_each_object_once(files: Files) -> None:
+def test_concurrent_runs_change_each_object_once(files: InstalledFiles) -> None:
     for number in range(60):
         files.write(f"a{number}")
     at = files.after(days=40)

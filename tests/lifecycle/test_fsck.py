@@ -7,7 +7,7 @@ from io import BytesIO
 
 import pytest
 
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.fsck import fsck
@@ -18,7 +18,7 @@ from tiering.stores.postgres.connection import execute
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         for days in (0, 30, 31, 900):
             opened.insert_day(days_ago(days))
@@ -27,21 +27,21 @@ def world(fresh_settings: Settings) -> Iterator[World]:
         yield opened
 
 
-def codes(world: World, *, deep: bool = False) -> set[FindingCode]:
+def codes(world: InstalledTable, *, deep: bool = False) -> set[FindingCode]:
     return {finding.code for finding in fsck(world.stores, NOW, deep=deep).findings}
 
 
-def cold(world: World) -> UnitRecord:
+def cold(world: InstalledTable) -> UnitRecord:
     return next(r for r in world.stores.ledger.units(world.dataset.name) if r.tier == "cold")
 
 
-def overwrite(world: World, record: UnitRecord, data: bytes) -> None:
+def overwrite(world: InstalledTable, record: UnitRecord, data: bytes) -> None:
     client = world.stores.objects._client
     client.put_object(Bucket=world.stores.lake_bucket, Key=world.stores.key(record.location), Body=data)
 
 
 @pytest.mark.slow
-def test_consistent_stores_have_no_findings(world: World) -> None:
+def test_consistent_stores_have_no_findings(world: InstalledTable) -> None:
     checked = fsck(world.stores, NOW, deep=True)
     assert checked.findings == ()
     assert checked.is_clean
@@ -58,7 +58,7 @@ def test_consistent_stores_with_two_databases_have_no_findings(fresh_two_databas
         assert fsck(opened.stores, NOW, deep=True).findings == ()
 
 
-def test_missing_object_and_wrong_size(world: World) -> None:
+def test_missing_object_and_wrong_size(world: InstalledTable) -> None:
     record = cold(world)
     overwrite(world, record, b"PAR1")
     assert codes(world) == {FindingCode.WRONG_SIZE}
@@ -66,7 +66,7 @@ def test_missing_object_and_wrong_size(world: World) -> None:
     assert codes(world) == {FindingCode.MISSING_OBJECT}
 
 
-def test_a_flipped_bit_is_found_by_the_deep_check(world: World) -> None:
+def test_a_flipped_bit_is_found_by_the_deep_check(world: InstalledTable) -> None:
     record = cold(world)
     buffer = BytesIO()
     world.stores.objects.fetch(world.stores.key(record.location), buffer)
@@ -78,7 +78,7 @@ def test_a_flipped_bit_is_found_by_the_deep_check(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_detached_and_unknown_warm_partitions(world: World) -> None:
+def test_detached_and_unknown_warm_partitions(world: InstalledTable) -> None:
     with world.stores.warm.transaction("break", "a partition") as connection:
         warm = next(r for r in world.stores.ledger.units(world.dataset.name) if r.tier == "warm")
         execute(connection, f"ALTER TABLE warm.market_bars_packed DETACH PARTITION {warm.location}")
@@ -90,7 +90,7 @@ def test_detached_and_unknown_warm_partitions(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_deep_check_finds_rows_deleted_externally(world: World) -> None:
+def test_deep_check_finds_rows_deleted_externally(world: InstalledTable) -> None:
     warm = next(r for r in world.stores.ledger.units(world.dataset.name) if r.tier == "warm")
     with world.stores.warm.transaction("break", "a partition") as connection:
         execute(connection, f"ALTER TABLE {warm.location} DISABLE TRIGGER USER")
@@ -100,7 +100,7 @@ def test_deep_check_finds_rows_deleted_externally(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_file_only_in_iceberg_or_only_in_the_ledger(world: World) -> None:
+def test_file_only_in_iceberg_or_only_in_the_ledger(world: InstalledTable) -> None:
     record = cold(world)
     world.stores.lake.publish(world.stores.lake.stage(world.dataset.name, remove=[record.location]))
     assert codes(world) == {FindingCode.NOT_IN_LAKE}
@@ -111,7 +111,7 @@ def test_file_only_in_iceberg_or_only_in_the_ledger(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_a_stale_move_and_overdue_trash(world: World) -> None:
+def test_a_stale_move_and_overdue_trash(world: InstalledTable) -> None:
     world.insert_day(days_ago(40))
     install.prepare_units(world.stores, world.dataset, NOW)
     lifecycle.begin_moves(world.stores, lifecycle.plan_dataset(world.stores, world.dataset, NOW))
@@ -121,7 +121,7 @@ def test_a_stale_move_and_overdue_trash(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_a_column_that_the_warm_table_lacks(world: World) -> None:
+def test_a_column_that_the_warm_table_lacks(world: InstalledTable) -> None:
     with world.stores.hot.transaction("drift", "the hot table") as connection:
         execute(connection, "ALTER TABLE hot.market_bars ADD COLUMN vwap numeric(18, 8)")
     assert codes(world) == {FindingCode.SCHEMA_DRIFT}

@@ -6,7 +6,7 @@ import io
 
 import pytest
 
-from tests.support.setups.document_dataset import DocumentWorld, open_documents
+from tests.support.setups.document_dataset import InstalledCollection, open_documents
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan.fsck import FindingCode
@@ -16,7 +16,7 @@ from tiering.settings import Settings
 pytestmark = pytest.mark.slow
 
 
-def codes(world: DocumentWorld) -> list[tuple[FindingCode, str]]:
+def codes(world: InstalledCollection) -> list[tuple[FindingCode, str]]:
     return [(finding.code, finding.subject) for finding in fsck(world.stores, NOW, deep=True).findings]
 
 

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 from tests.support import undone
-from tests.support.people import WEST, West, contents
+from tests.support.people import WEST, MirrorRegion, contents
 from tests.support.setups.installation import NOW, Installation
 from tiering.lifecycle.plan.compliance import HoldChange, holds_in_force
 
@@ -81,7 +81,7 @@ def test_the_backup_location_alone_brings_a_hold_back_and_hides_its_reason(site)
 
 @pytest.mark.slow
 def test_a_region_that_is_down_blocks_no_hold_and_is_caught_up(site):
-    with closing(West(site)) as west:
+    with closing(MirrorRegion(site)) as west:
         with undone.in_postgres(site):
             with west.down():
                 placed = site.ok("hold", "place", "news", "--reason", "case 12", "--json").json
@@ -131,7 +131,7 @@ def test_the_mirror_and_backup_retention_delete_no_record(site):
     lake = site.setting("lake_bucket")
     for key in ("stays", "goes"):
         site.s3().put_object(Bucket=lake, Key=key, Body=b"any")
-    with closing(West(site)) as west:
+    with closing(MirrorRegion(site)) as west:
         site.ok("mirror", "--once")
         lose_records(site, lake)
         site.s3().delete_object(Bucket=lake, Key="goes")

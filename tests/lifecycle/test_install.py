@@ -13,7 +13,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.growth import calls
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
@@ -29,12 +29,12 @@ from tiering.stores.postgres.connection import execute, fetch_one
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         yield opened
 
 
-def test_two_urls_for_one_database_are_rejected(world: World, fresh_settings: Settings) -> None:
+def test_two_urls_for_one_database_are_rejected(world: InstalledTable, fresh_settings: Settings) -> None:
     url = fresh_settings.hot_pg_url.get_secret_value()
     spelt = SecretStr(url + ("&" if "?" in url else "?") + "application_name=x")
     changed = fresh_settings.model_copy(update={"hot_pg_url": spelt})
@@ -50,7 +50,7 @@ def test_two_databases_on_one_server_are_accepted(fresh_two_database_settings: S
         assert not world.stores.is_one_database
 
 
-def test_partitions_of_another_length_are_left_alone(world: World) -> None:
+def test_partitions_of_another_length_are_left_alone(world: InstalledTable) -> None:
     """A unit that lies inside a user's partition gets no partition of its own; the other units do."""
     first, last = days_ago(3), days_ago(-1)
     with world.stores.hot.transaction("create", "by hand") as connection:
@@ -73,7 +73,7 @@ def test_partitions_of_another_length_are_left_alone(world: World) -> None:
     assert world.rows() == rows
 
 
-def test_table_referenced_by_a_foreign_key_is_rejected_before_any_row_moves(world: World) -> None:
+def test_table_referenced_by_a_foreign_key_is_rejected_before_any_row_moves(world: InstalledTable) -> None:
     """With ON DELETE CASCADE, moving bars into their partition would delete the other table's rows."""
     world.insert_day(days_ago(30))
     with world.stores.hot.transaction("refer", "notes") as connection:
@@ -93,7 +93,7 @@ def test_table_referenced_by_a_foreign_key_is_rejected_before_any_row_moves(worl
         assert fetch_one(connection, "SELECT count(*) FROM notes") == (60,)
 
 
-def test_partition_sizes_are_read_only_on_request(world: World) -> None:
+def test_partition_sizes_are_read_only_on_request(world: InstalledTable) -> None:
     world.insert_day(days_ago(0))
     install.prepare_units(world.stores, world.dataset, NOW)
     parent, unit = partitions.hot_parent(world.dataset), Unit(world.dataset.name, days_ago(0), days_ago(-1))
@@ -110,7 +110,7 @@ def test_partition_sizes_are_read_only_on_request(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_number_of_bounds_that_a_move_reads_is_independent_of_the_partition_count(world: World) -> None:
+def test_number_of_bounds_that_a_move_reads_is_independent_of_the_partition_count(world: InstalledTable) -> None:
     def read(day: int) -> int:
         world.insert_day(days_ago(day))
         (move_id,) = world.begin(Transition.HOT_TO_WARM)
@@ -225,7 +225,9 @@ WATCH = """
 
 
 @pytest.mark.slow
-def test_user_created_partition_is_not_scanned_under_an_exclusive_lock(world: World, fresh_settings: Settings) -> None:
+def test_user_created_partition_is_not_scanned_under_an_exclusive_lock(
+    world: InstalledTable, fresh_settings: Settings
+) -> None:
     bounds = f"FROM ('{days_ago(30)}') TO ('{days_ago(29)}')"
     ask(fresh_settings, f"CREATE TABLE hot.by_hand PARTITION OF hot.market_bars FOR VALUES {bounds}")
     for days in (30, 0):

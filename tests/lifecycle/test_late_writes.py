@@ -14,7 +14,7 @@ import psycopg2.errors
 import pytest
 
 from tests.support.seeds import choose_seed
-from tests.support.setups.table_dataset import NOW, World, days_ago, own_policies
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, own_policies
 from tiering import errors
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.lifecycle import api as lifecycle
@@ -39,7 +39,7 @@ COMMENTS = [" ", "\n\t", " /* on conflict do nothing ' /* \" */ $$ */ ", " -- do
 
 @dataclass
 class Events:
-    world: World
+    world: InstalledTable
     url: str
 
     @contextmanager
@@ -80,7 +80,7 @@ def open_events(settings, table=TABLE):
     with open_stores(settings, replace(policies, datasets=(dataset,))) as stores:
         install.install_schemas(stores)
         events = Events(
-            World(stores, lifecycle.dataset_named(stores, "events")), settings.hot_pg_url.get_secret_value()
+            InstalledTable(stores, lifecycle.dataset_named(stores, "events")), settings.hot_pg_url.get_secret_value()
         )
         events.sql(f"CREATE TABLE hot.events ({table}) PARTITION BY RANGE (ts)")
         events.install()

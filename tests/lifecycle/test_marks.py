@@ -29,7 +29,7 @@ from tiering.query.api import query
 from tiering.stores.opening import open_stores
 
 
-class Site(Installation):
+class LibraryInstallation(Installation):
     """An installation that the library can open too."""
 
     @contextmanager
@@ -49,7 +49,7 @@ class Site(Installation):
 
 
 def installed(settings, directory):
-    site = Site.on(settings, directory)
+    site = LibraryInstallation.on(settings, directory)
     site.settings = settings.model_copy(update={"journal_dir": directory / "journal"})
     site.add_bars(days_ago(1), 1)
     site.add_articles(days_ago(1), 1)

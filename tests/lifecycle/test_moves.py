@@ -8,7 +8,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.servers.older_postgres import MAJORS, older_postgres
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
@@ -27,7 +27,7 @@ def oldest_url() -> Iterator[Callable[[str], str]]:
 
 
 @pytest.fixture(params=["one database", "two databases", pytest.param("the oldest PostgreSQL", marks=pytest.mark.slow)])
-def world(request: pytest.FixtureRequest) -> Iterator[World]:
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
     name = "fresh_two_database_settings" if request.param == "two databases" else "fresh_settings"
     settings = request.getfixturevalue(name)
     if request.param == "the oldest PostgreSQL":
@@ -37,7 +37,7 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
         yield opened
 
 
-def test_unit_keeps_every_value_through_all_tiers(world: World) -> None:
+def test_unit_keeps_every_value_through_all_tiers(world: InstalledTable) -> None:
     old, young = days_ago(800), days_ago(0)
     world.insert_day(old)
     world.insert_day(young)
@@ -57,7 +57,7 @@ def test_unit_keeps_every_value_through_all_tiers(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_rows_without_a_partition_are_planned_like_any_other(world: World) -> None:
+def test_rows_without_a_partition_are_planned_like_any_other(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     rows = world.rows()
@@ -69,7 +69,7 @@ def test_rows_without_a_partition_are_planned_like_any_other(world: World) -> No
 
 
 @pytest.mark.slow
-def test_running_again_changes_nothing(world: World) -> None:
+def test_running_again_changes_nothing(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     first = world.run()
@@ -80,7 +80,7 @@ def test_running_again_changes_nothing(world: World) -> None:
     assert world.rows() == rows
 
 
-def test_compressed_units_read_the_same_and_can_be_merged(world: World) -> None:
+def test_compressed_units_read_the_same_and_can_be_merged(world: InstalledTable) -> None:
     day = days_ago(30)
     world.insert_day(day)
     world.insert_day(days_ago(0))
@@ -100,7 +100,7 @@ def test_compressed_units_read_the_same_and_can_be_merged(world: World) -> None:
 
 
 @pytest.mark.parametrize("tier", [Tier.WARM, Tier.COLD])
-def test_a_late_row_wins_over_the_older_row_of_its_key(world: World, tier: Tier) -> None:
+def test_a_late_row_wins_over_the_older_row_of_its_key(world: InstalledTable, tier: Tier) -> None:
     day = days_ago(30 if tier is Tier.WARM else 900)
     world.insert_day(day)
     world.insert_day(days_ago(0))
@@ -122,7 +122,7 @@ def test_a_late_row_wins_over_the_older_row_of_its_key(world: World, tier: Tier)
     assert world.stores.ledger.units(world.dataset.name)[0].unit.generation == 2
 
 
-def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: World) -> None:
+def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: InstalledTable) -> None:
     world.insert_day(days_ago(3660))
     world.insert_day(days_ago(0))
     world.run()
@@ -148,7 +148,7 @@ def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: World
 
 
 @pytest.mark.slow
-def test_late_rows_of_an_expired_unit_are_visible_until_they_expire(world: World) -> None:
+def test_late_rows_of_an_expired_unit_are_visible_until_they_expire(world: InstalledTable) -> None:
     day = days_ago(3660)
     world.insert_day(day)
     world.insert_day(days_ago(0))
@@ -162,7 +162,7 @@ def test_late_rows_of_an_expired_unit_are_visible_until_they_expire(world: World
     assert world.run(Transition.EXPIRE) == []
 
 
-def test_a_hold_stops_expiry_even_when_placed_after_the_plan(world: World) -> None:
+def test_a_hold_stops_expiry_even_when_placed_after_the_plan(world: InstalledTable) -> None:
     world.insert_day(days_ago(3660))
     world.insert_day(days_ago(0))
     world.run()
@@ -176,7 +176,7 @@ def test_a_hold_stops_expiry_even_when_placed_after_the_plan(world: World) -> No
     assert "held" in {reason.code for stay in stays for reason in stay.reasons}
 
 
-def test_bad_unit_is_quarantined_and_the_others_move(world: World) -> None:
+def test_bad_unit_is_quarantined_and_the_others_move(world: InstalledTable) -> None:
     for days in (30, 31):
         world.insert_day(days_ago(days))
     world.insert_day(days_ago(0))
@@ -194,7 +194,7 @@ def test_bad_unit_is_quarantined_and_the_others_move(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_sealed_partition_rejects_direct_writes_and_the_hot_table_accepts_them(world: World) -> None:
+def test_sealed_partition_rejects_direct_writes_and_the_hot_table_accepts_them(world: InstalledTable) -> None:
     day = days_ago(30)
     world.insert_day(day)
     world.insert_day(days_ago(0))
@@ -214,7 +214,7 @@ def test_sealed_partition_rejects_direct_writes_and_the_hot_table_accepts_them(w
 
 
 @pytest.mark.slow
-def test_a_second_run_cannot_take_a_leased_move_and_a_fenced_one_cannot_commit(world: World) -> None:
+def test_a_second_run_cannot_take_a_leased_move_and_a_fenced_one_cannot_commit(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     (move_id,) = world.begin()
@@ -228,7 +228,7 @@ def test_a_second_run_cannot_take_a_leased_move_and_a_fenced_one_cannot_commit(w
             world.stores.ledger.advance_and_commit(record, State.SEALED)
 
 
-def test_copy_that_fails_verification_is_quarantined_and_repeated_after_release(world: World) -> None:
+def test_copy_that_fails_verification_is_quarantined_and_repeated_after_release(world: InstalledTable) -> None:
     """Corrupt the stage table or the lake object before verify. Nothing is committed, and a release copies again."""
     world.insert_day(days_ago(900))
     world.insert_day(days_ago(0))
@@ -254,7 +254,7 @@ def test_copy_that_fails_verification_is_quarantined_and_repeated_after_release(
 
 
 @pytest.mark.slow
-def test_a_hold_keeps_superseded_copies_from_the_sweep(world: World) -> None:
+def test_a_hold_keeps_superseded_copies_from_the_sweep(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)

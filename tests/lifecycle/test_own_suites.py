@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.setups.document_dataset import open_documents
-from tests.support.setups.table_dataset import POLICIES, World, days_ago
+from tests.support.setups.table_dataset import POLICIES, InstalledTable, days_ago
 from tiering import errors
 from tiering.context import lint_policies
 from tiering.lifecycle import api as lifecycle
@@ -50,7 +50,7 @@ def bars_with_own_suite(settings, directory):
     file = policy_with(directory, "market_bars")
     with open_stores(settings, parse_policies(file.read_text(), str(file))) as stores:
         install.install_tables(stores)
-        world = World(stores, lifecycle.dataset_named(stores, "market_bars"))
+        world = InstalledTable(stores, lifecycle.dataset_named(stores, "market_bars"))
         install.install_dataset(stores, world.dataset)
         world.insert_day(days_ago(900))
         world.insert_day(days_ago(0))

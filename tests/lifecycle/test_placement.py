@@ -14,7 +14,7 @@ from pydantic import SecretStr
 from redis import RedisCluster
 
 from tests.support.commands import environment
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering.cli.main import main
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
@@ -40,7 +40,7 @@ def cluster_settings(fresh_settings: Settings, redis_url: SecretStr) -> Settings
 
 
 @pytest.fixture
-def world(cluster_settings: Settings) -> Iterator[World]:
+def world(cluster_settings: Settings) -> Iterator[InstalledTable]:
     """Three hot days: one read 500 times yesterday, one never, and today."""
     with open_world(cluster_settings) as world:
         for day in (READ, UNREAD, days_ago(0)):
@@ -58,16 +58,16 @@ def patient(settings: Settings) -> HeatCounters:
     return HeatCounters(settings.redis_url, timeout_seconds=10)
 
 
-def place(world: World, at: datetime = NOW) -> placement.AppliedPlacement:
+def place(world: InstalledTable, at: datetime = NOW) -> placement.AppliedPlacement:
     outcome = placement.place(world.stores, patient_of(world), world.dataset, at)
     return placement.apply(world.stores, outcome, "test")
 
 
-def patient_of(world: World) -> HeatCounters:
+def patient_of(world: InstalledTable) -> HeatCounters:
     return HeatCounters(world.stores.heat.url, timeout_seconds=10)
 
 
-def planned(world: World, at: datetime = NOW) -> Plan:
+def planned(world: InstalledTable, at: datetime = NOW) -> Plan:
     return lifecycle.plan_dataset(world.stores, world.dataset, at, [Transition.HOT_TO_WARM])
 
 
@@ -75,7 +75,7 @@ def days(plan: Plan) -> list[datetime]:
     return [move.unit.begin for move in plan.moves]
 
 
-def audit(world: World) -> list[tuple[Any, ...]]:
+def audit(world: InstalledTable) -> list[tuple[Any, ...]]:
     with world.stores.warm.transaction("read", "audit") as connection:
         return fetch(
             connection,
@@ -84,7 +84,7 @@ def audit(world: World) -> list[tuple[Any, ...]]:
         )
 
 
-def test_read_unit_is_pinned_and_unread_unit_moves_early(world: World) -> None:
+def test_read_unit_is_pinned_and_unread_unit_moves_early(world: InstalledTable) -> None:
     assert days(planned(world)) == [READ]
     applied = place(world)
     assert [(d.score.begin, d.verb, d.score.tier) for d in applied.written] == [
@@ -105,7 +105,7 @@ def test_read_unit_is_pinned_and_unread_unit_moves_early(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_a_pin_ends_at_the_latest_date_of_the_policy(world: World) -> None:
+def test_a_pin_ends_at_the_latest_date_of_the_policy(world: InstalledTable) -> None:
     place(world)
     world.insert_day(READ + timedelta(days=10))
     world.insert_day(READ + timedelta(days=12))
@@ -117,7 +117,7 @@ def test_a_pin_ends_at_the_latest_date_of_the_policy(world: World) -> None:
     assert READ in days(planned(world, at))
 
 
-def test_applying_twice_writes_nothing_the_second_time(world: World) -> None:
+def test_applying_twice_writes_nothing_the_second_time(world: InstalledTable) -> None:
     assert place(world).shifts_changed == 2
     told = audit(world)
     again = place(world, NOW + timedelta(hours=1))
@@ -135,7 +135,7 @@ def test_applying_twice_writes_nothing_the_second_time(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_pin_of_a_unit_that_is_no_longer_read_is_lifted_after_its_residency(world: World) -> None:
+def test_pin_of_a_unit_that_is_no_longer_read_is_lifted_after_its_residency(world: InstalledTable) -> None:
     place(world)
     (pinned, *_) = pins.list_pins(world.stores.warm, BARS)
     assert (pinned.begin, pinned.transition, pinned.shift_seconds) == (READ, Transition.HOT_TO_WARM, 181_440)
@@ -152,7 +152,7 @@ def test_pin_of_a_unit_that_is_no_longer_read_is_lifted_after_its_residency(worl
 
 
 @pytest.mark.slow
-def test_concurrent_runs_record_one_pin(world: World) -> None:
+def test_concurrent_runs_record_one_pin(world: InstalledTable) -> None:
     outcomes = [placement.place(world.stores, patient_of(world), world.dataset, NOW) for _ in range(4)]
     with ThreadPoolExecutor(4) as pool:
         applied = list(pool.map(lambda outcome: placement.apply(world.stores, outcome, "test"), outcomes))
@@ -161,7 +161,7 @@ def test_concurrent_runs_record_one_pin(world: World) -> None:
     assert len(audit(world)) == 2
 
 
-def test_scoring_is_read_only_and_returns_the_hot_symbols(world: World) -> None:
+def test_scoring_is_read_only_and_returns_the_hot_symbols(world: InstalledTable) -> None:
     outcome = placement.place(world.stores, patient_of(world), world.dataset, NOW)
     assert len(outcome.changes) == 2
     assert [score.symbol for score in outcome.hot_symbols] == ["AAPL"]
@@ -183,7 +183,7 @@ def test_without_redis_nothing_is_pinned_and_moves_continue(fresh_settings: Sett
 
 
 @pytest.mark.slow
-def test_pins_outlive_a_killed_redis_until_they_expire(world: World, stack_directory: Path) -> None:
+def test_pins_outlive_a_killed_redis_until_they_expire(world: InstalledTable, stack_directory: Path) -> None:
     place(world)
     with Stack(stack_directory / "redis-lost", services={"redis"}) as own:
         heat = HeatCounters(SecretStr(own.redis.url), timeout_seconds=5)
@@ -202,7 +202,7 @@ def test_pins_outlive_a_killed_redis_until_they_expire(world: World, stack_direc
 
 
 @pytest.mark.slow
-def test_explanations_name_every_term(world: World) -> None:
+def test_explanations_name_every_term(world: InstalledTable) -> None:
     place(world)
     told = placement.lines_of(placement.place(world.stores, patient_of(world), world.dataset, NOW + timedelta(hours=2)))
     assert told[None][0].startswith(
@@ -220,7 +220,10 @@ def test_explanations_name_every_term(world: World) -> None:
 
 @pytest.mark.slow
 def test_command_shows_every_term_and_applies_only_on_request(
-    world: World, cluster_settings: Settings, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    world: InstalledTable,
+    cluster_settings: Settings,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert cluster_settings.redis_url
     for name, value in environment(cluster_settings).items():
@@ -251,7 +254,10 @@ def test_command_shows_every_term_and_applies_only_on_request(
 
 @pytest.mark.slow
 def test_explain_prints_every_term_of_a_unit_pinned_or_not(
-    world: World, cluster_settings: Settings, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    world: InstalledTable,
+    cluster_settings: Settings,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert cluster_settings.redis_url
     for name, value in environment(cluster_settings).items():

@@ -19,7 +19,7 @@ import pytest
 from psycopg2 import sql
 from pydantic import SecretStr
 
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
@@ -34,7 +34,7 @@ OWNER = "tests"
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     """One unit in each tier, one with late rows, and three that are due."""
     with open_world(fresh_settings) as found:
         for days in (30, 31, 800, 0):
@@ -47,7 +47,7 @@ def world(fresh_settings: Settings) -> Iterator[World]:
         yield found
 
 
-def sealed(world: World, **changed: Any) -> dict[str, Any]:
+def sealed(world: InstalledTable, **changed: Any) -> dict[str, Any]:
     made = saved_plans.make(world.stores, [world.dataset], NOW, **changed)
     return saved_plans.to_document(made, world.stores.policies.version)
 
@@ -57,7 +57,7 @@ def rehashed(document: dict[str, Any], **changed: Any) -> dict[str, Any]:
     return content | {"sha256": saved_plans._digest(content)}
 
 
-def moved(world: World) -> list[tuple[Any, ...]]:
+def moved(world: InstalledTable) -> list[tuple[Any, ...]]:
     """Return the ledger's contents, including row versions."""
     with world.stores.warm.transaction("look", "ledger", read_only=True) as connection:
         tables = ("move", "unit", "trash", "audit", "hold")
@@ -65,17 +65,17 @@ def moved(world: World) -> list[tuple[Any, ...]]:
         return [row for rows in found for row in sorted(rows)]
 
 
-def objects(world: World) -> list[str]:
+def objects(world: InstalledTable) -> list[str]:
     return sorted(str(stat) for stat in world.stores.objects.list(""))
 
 
-def log_position(world: World) -> str:
+def log_position(world: InstalledTable) -> str:
     with world.stores.warm.transaction("look", "log", read_only=True) as connection:
         row = fetch_one(connection, "SELECT pg_current_wal_insert_lsn()")
     return str(row[0]) if row else ""
 
 
-def assert_no_wal(world: World, act: Callable[[], object]) -> None:
+def assert_no_wal(world: InstalledTable, act: Callable[[], object]) -> None:
     """Assert that `act` writes no WAL. The server's background work also writes, so one quiet attempt suffices."""
     for _ in range(8):
         before = log_position(world)
@@ -111,7 +111,7 @@ def read_only_settings(stack: Stack, settings: Settings) -> Iterator[Settings]:
 
 @pytest.mark.slow
 def test_planning_works_in_a_read_only_session_and_writes_no_wal(
-    world: World, stack: Stack, fresh_settings: Settings, tmp_path: Path
+    world: InstalledTable, stack: Stack, fresh_settings: Settings, tmp_path: Path
 ) -> None:
     before, things = moved(world), objects(world)
     with read_only_settings(stack, fresh_settings) as settings, open_stores(settings, world.stores.policies) as stores:
@@ -131,7 +131,7 @@ def test_planning_works_in_a_read_only_session_and_writes_no_wal(
 
 
 @pytest.mark.slow
-def test_saved_plan_is_private_complete_and_readable(world: World, tmp_path: Path) -> None:
+def test_saved_plan_is_private_complete_and_readable(world: InstalledTable, tmp_path: Path) -> None:
     path = tmp_path / "plan.json"
     document = sealed(world)
     saved_plans.write(document, path)
@@ -147,7 +147,7 @@ def test_saved_plan_is_private_complete_and_readable(world: World, tmp_path: Pat
         saved_plans.write(document, tmp_path / "nowhere" / "plan.json")
 
 
-def test_apply_moves_exactly_the_planned_units_and_is_idempotent(world: World) -> None:
+def test_apply_moves_exactly_the_planned_units_and_is_idempotent(world: InstalledTable) -> None:
     document, rows = sealed(world), world.rows()
     steps = {(row["begin"], row["transition"]) for row in document["moves"]}
     told: list[tuple[str, int, int]] = []
@@ -167,7 +167,7 @@ def test_apply_moves_exactly_the_planned_units_and_is_idempotent(world: World) -
 
 
 @pytest.mark.slow
-def test_apply_skips_moves_finished_meanwhile_and_runs_the_rest(world: World) -> None:
+def test_apply_skips_moves_finished_meanwhile_and_runs_the_rest(world: InstalledTable) -> None:
     document = sealed(world)
     world.run(Transition.HOT_TO_WARM)  # another scheduler finishes some moves first
     begun = world.begin(Transition.MERGE)  # … and crashes during another
@@ -179,7 +179,7 @@ def test_apply_skips_moves_finished_meanwhile_and_runs_the_rest(world: World) ->
 
 
 @pytest.mark.slow
-def test_a_move_that_was_open_when_the_plan_was_made_is_finished_once(world: World) -> None:
+def test_a_move_that_was_open_when_the_plan_was_made_is_finished_once(world: InstalledTable) -> None:
     (first, *_) = world.begin(Transition.HOT_TO_WARM)
     lifecycle.run_moves(world.stores, [first], NOW, "a run that died", [MoveStep.SEAL])
     document = sealed(world)
@@ -190,7 +190,7 @@ def test_a_move_that_was_open_when_the_plan_was_made_is_finished_once(world: Wor
 
 
 @pytest.mark.slow
-def test_concurrent_applies_do_each_move_once(world: World) -> None:
+def test_concurrent_applies_do_each_move_once(world: InstalledTable) -> None:
     document, rows = sealed(world), world.rows()
     ended: list[object] = []
 
@@ -225,7 +225,9 @@ def test_concurrent_applies_do_each_move_once(world: World) -> None:
         (lambda text: text.replace('"format": 1', '"format": 9'), "format 9"),
     ],
 )
-def test_an_altered_file_is_refused(world: World, tmp_path: Path, spoil: Callable[[str], str], told: str) -> None:
+def test_an_altered_file_is_refused(
+    world: InstalledTable, tmp_path: Path, spoil: Callable[[str], str], told: str
+) -> None:
     path = tmp_path / "plan.json"
     saved_plans.write(sealed(world), path)
     path.write_text(spoil(path.read_text()))
@@ -234,15 +236,15 @@ def test_an_altered_file_is_refused(world: World, tmp_path: Path, spoil: Callabl
     assert "tiering plan --out" in caught.value.hint
 
 
-def hold(world: World) -> None:
+def hold(world: InstalledTable) -> None:
     world.stores.ledger.place_hold(world.dataset.name, days_ago(4000), "case 12", "test")
 
 
-def merge_first(world: World) -> None:
+def merge_first(world: InstalledTable) -> None:
     world.insert_day(days_ago(800), symbols=1, minutes=1, source="later")
 
 
-def empty_a_unit(world: World) -> None:
+def empty_a_unit(world: InstalledTable) -> None:
     with world.stores.hot.transaction("truncate", "a unit") as connection:
         execute(connection, f"TRUNCATE hot.market_bars_{days_ago(20):%Y%m%d}")
 
@@ -255,7 +257,7 @@ def empty_a_unit(world: World) -> None:
     ],
 )
 def test_plan_whose_units_have_moved_is_rejected_and_changes_nothing(
-    world: World, change: Callable[[World], None], told: str
+    world: InstalledTable, change: Callable[[InstalledTable], None], told: str
 ) -> None:
     document = sealed(world)
     change(world)
@@ -267,7 +269,7 @@ def test_plan_whose_units_have_moved_is_rejected_and_changes_nothing(
 
 
 @pytest.mark.slow
-def test_hold_lease_or_new_generation_makes_the_plan_stale(world: World) -> None:
+def test_hold_lease_or_new_generation_makes_the_plan_stale(world: InstalledTable) -> None:
     world.insert_day(days_ago(4000))
     world.run(Transition.HOT_TO_WARM)
     document = sealed(world, transitions=[Transition.EXPIRE])
@@ -293,7 +295,7 @@ def test_hold_lease_or_new_generation_makes_the_plan_stale(world: World) -> None
 
 
 @pytest.mark.slow
-def test_plan_that_is_old_from_the_future_or_of_another_policy_is_rejected(world: World) -> None:
+def test_plan_that_is_old_from_the_future_or_of_another_policy_is_rejected(world: InstalledTable) -> None:
     document, before = sealed(world), moved(world)
     with pytest.raises(errors.PermanentError, match="more than 24 h old"):
         saved_plans.apply(world.stores, document, NOW + timedelta(hours=24, seconds=1), OWNER)
@@ -306,7 +308,7 @@ def test_plan_that_is_old_from_the_future_or_of_another_policy_is_rejected(world
 
 
 @pytest.mark.slow
-def test_lease_is_reported_only_while_it_is_held(world: World) -> None:
+def test_lease_is_reported_only_while_it_is_held(world: InstalledTable) -> None:
     (merge,) = world.begin(Transition.MERGE)
 
     def owner() -> str:
@@ -326,7 +328,7 @@ def test_lease_is_reported_only_while_it_is_held(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_rows_overlapping_a_partition_of_another_length_are_reported_and_not_planned(world: World) -> None:
+def test_rows_overlapping_a_partition_of_another_length_are_reported_and_not_planned(world: InstalledTable) -> None:
     begin = days_ago(100)
     with world.stores.hot.transaction("create", "a partition") as connection:
         execute(
@@ -360,7 +362,7 @@ def test_rows_overlapping_a_partition_of_another_length_are_reported_and_not_pla
 
 
 @pytest.mark.slow
-def test_rows_outside_the_calendar_are_counted(world: World) -> None:
+def test_rows_outside_the_calendar_are_counted(world: InstalledTable) -> None:
     with world.stores.hot.transaction("insert", "undated") as connection:
         execute(
             connection,

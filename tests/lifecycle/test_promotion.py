@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.setups.shop import Shop
+from tests.support.setups.shop import OrdersInstallation
 from tiering.embedded import Stack
 
 pytestmark = pytest.mark.slow
@@ -36,7 +36,7 @@ def promote(stack):
 
 @pytest.mark.parametrize("two_databases", [False, True])
 def test_a_migration_right_after_a_promotion_keeps_the_values_in_their_columns(own_stack, tmp_path, two_databases):
-    shop = Shop.open(own_stack.settings(two_databases), tmp_path)
+    shop = OrdersInstallation.open(own_stack.settings(two_databases), tmp_path)
     shop.both("ALTER TABLE events ADD spare int")
     shop.move("events", "hot-to-warm", "warm-to-cold")
     promote(own_stack)

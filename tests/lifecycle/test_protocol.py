@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 
 from tests.support.fakes import Tripwire, wired
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
@@ -30,13 +30,13 @@ CORRECTION = "INSERT INTO hot.market_bars VALUES ('S1','US','1m',%s,1,2,1,1,7,7,
 
 
 @pytest.fixture(params=["one database", "two databases"])
-def world(request: pytest.FixtureRequest) -> Iterator[World]:
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
     name = "fresh_settings" if request.param == "one database" else "fresh_two_database_settings"
     with open_world(request.getfixturevalue(name)) as opened:
         yield opened
 
 
-def planned(world: World, transition: Transition) -> Plan:
+def planned(world: InstalledTable, transition: Transition) -> Plan:
     """Return the plan that a scheduler would make now."""
     install.prepare_units(world.stores, world.dataset, world.now)
     plan = lifecycle.plan_dataset(world.stores, world.dataset, world.now, [transition])
@@ -45,7 +45,7 @@ def planned(world: World, transition: Transition) -> Plan:
 
 
 @pytest.mark.slow
-def test_moves_finished_by_another_run_are_not_started_again(world: World) -> None:
+def test_moves_finished_by_another_run_are_not_started_again(world: InstalledTable) -> None:
     for days in (30, 800, 3700, 0):
         world.insert_day(days_ago(days))
     for days, transition in (
@@ -73,7 +73,7 @@ def test_moves_finished_by_another_run_are_not_started_again(world: World) -> No
 
 
 @pytest.mark.slow
-def test_unit_that_moves_while_another_scheduler_prepares_is_not_recreated(world: World) -> None:
+def test_unit_that_moves_while_another_scheduler_prepares_is_not_recreated(world: InstalledTable) -> None:
     """The slow scheduler acts on an old survey, after the unit has moved and a correction for it has arrived."""
     day = days_ago(30)
     world.insert_day(day)
@@ -106,7 +106,7 @@ def test_unit_that_moves_while_another_scheduler_prepares_is_not_recreated(world
 
 
 @pytest.mark.slow
-def test_unit_that_moves_during_a_survey_is_still_found(world: World) -> None:
+def test_unit_that_moves_during_a_survey_is_still_found(world: InstalledTable) -> None:
     """The table is listed in the catalog and then renamed. This is tried at every statement of the survey."""
     world.insert_day(days_ago(0))
     for at in range(1, 9):
@@ -122,7 +122,7 @@ def test_unit_that_moves_during_a_survey_is_still_found(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_survey_terminates_even_if_a_unit_moves_at_each_of_its_reads(world: World) -> None:
+def test_survey_terminates_even_if_a_unit_moves_at_each_of_its_reads(world: InstalledTable) -> None:
     world.insert_day(days_ago(0))
     for days in range(30, 50):
         world.insert_day(days_ago(days), symbols=1, minutes=1)
@@ -144,7 +144,7 @@ def test_survey_terminates_even_if_a_unit_moves_at_each_of_its_reads(world: Worl
     assert newest == days_ago(0).replace(minute=19)
 
 
-def hand_over(world: World, move_id: int) -> None:
+def hand_over(world: InstalledTable, move_id: int) -> None:
     """Commit with plain statements, unless the survey has already locked the table and so is safe."""
     with suppress(errors.TransientError), world.stores.ledger.lease(move_id, "second") as record:
         work = MoveContext(world.stores, world.dataset, record, world.now, "second")
@@ -211,7 +211,7 @@ def test_run_that_lost_its_lease_does_not_copy_again(fresh_two_database_settings
 
 
 @pytest.mark.slow
-def test_run_that_lost_its_lease_does_not_compress_again(world: World) -> None:
+def test_run_that_lost_its_lease_does_not_compress_again(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
@@ -229,13 +229,13 @@ def test_run_that_lost_its_lease_does_not_compress_again(world: World) -> None:
     assert world.rows() == rows
 
 
-def oid_of(world: World, record: MoveRecord) -> int:
+def oid_of(world: InstalledTable, record: MoveRecord) -> int:
     with world.stores.warm.transaction("look", record.target) as connection:
         ((oid,),) = fetch(connection, "SELECT %s::regclass::oid::bigint", (record.target,))
     return int(oid)
 
 
-def test_lease_connection_has_keepalives_on_both_ends(world: World) -> None:
+def test_lease_connection_has_keepalives_on_both_ends(world: InstalledTable) -> None:
     """The server must release a vanished host's lease within a minute, not after TCP's default of hours."""
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))

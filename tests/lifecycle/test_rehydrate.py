@@ -13,7 +13,7 @@ from tests.lifecycle.archived_units import LOOKS, OLD, glacier, look, moto
 from tests.support.children import GO, kill_after
 from tests.support.seeds import choose_seed
 from tests.support.setups.lake_table import outside_catalog
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle.api import survey
 from tiering.lifecycle.fsck import fsck
@@ -41,7 +41,7 @@ def settings(request: pytest.FixtureRequest) -> Settings:
 
 
 @pytest.fixture
-def world(settings: Settings) -> Iterator[World]:
+def world(settings: Settings) -> Iterator[InstalledTable]:
     with open_world(settings) as opened:
         for age in (FIRST, SECOND, THIRD, 0):
             opened.insert_day(days_ago(age))
@@ -52,13 +52,13 @@ def world(settings: Settings) -> Iterator[World]:
 
 
 def bring(
-    world: World, first: int, last: int, at: datetime = NOW, keep: Span = WEEK
+    world: InstalledTable, first: int, last: int, at: datetime = NOW, keep: Span = WEEK
 ) -> list[rehydrate.RehydrationResult]:
     """Rehydrate the days from `first` days ago up to, but not including, `last` days ago."""
     return rehydrate.rehydrate(world.stores, world.dataset, days_ago(first), days_ago(last), at, keep, "test")
 
 
-def copies(world: World) -> list[int]:
+def copies(world: InstalledTable) -> list[int]:
     with world.stores.warm.transaction("list", "copies") as connection:
         found = list_copies(connection, "market_bars")
         attached = partitions.children(connection, partitions.warm_parent("market_bars"))
@@ -66,7 +66,7 @@ def copies(world: World) -> list[int]:
     return [(days_ago(0) - copy.unit.begin).days for copy in found]
 
 
-def in_warm(world: World) -> int:
+def in_warm(world: InstalledTable) -> int:
     with world.stores.warm.transaction("count", "rows") as connection:
         row = fetch_one(connection, "SELECT count(*), count(DISTINCT (symbol, ts)) FROM live.market_bars WHERE ts < %s",
                         (days_ago(700),))  # fmt: skip
@@ -75,11 +75,11 @@ def in_warm(world: World) -> int:
     return int(row[0])
 
 
-def everything(world: World) -> list[dict[str, object]]:
+def everything(world: InstalledTable) -> list[dict[str, object]]:
     return query(world.stores, "SELECT * FROM market_bars ORDER BY ALL").to_pylist()
 
 
-def test_rehydrated_range_is_seen_once_by_every_reader(world: World, settings: Settings) -> None:
+def test_rehydrated_range_is_seen_once_by_every_reader(world: InstalledTable, settings: Settings) -> None:
     before, pointer = everything(world), world.stores.lake.metadata_location("market_bars")
     done = bring(world, SECOND, THIRD - 1)
     assert [(b.state, b.row_count, b.until) for b in done] == [("copied", 60, NOW + timedelta(days=7))] * 2
@@ -98,7 +98,7 @@ def test_rehydrated_range_is_seen_once_by_every_reader(world: World, settings: S
 
 
 @pytest.mark.slow
-def test_repeated_request_extends_and_never_shortens(world: World) -> None:
+def test_repeated_request_extends_and_never_shortens(world: InstalledTable) -> None:
     bring(world, SECOND, THIRD)
     assert [b.state for b in bring(world, FIRST, THIRD, at=NOW + timedelta(days=2))] == ["copied", "extended"]
     [short] = bring(world, SECOND, THIRD, keep=Span(hours=1))
@@ -106,7 +106,7 @@ def test_repeated_request_extends_and_never_shortens(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_read_copy_expires(world: World) -> None:
+def test_read_copy_expires(world: InstalledTable) -> None:
     before = everything(world)
     bring(world, FIRST, THIRD - 1)
     sweep(world.stores, NOW + timedelta(days=6), "test")
@@ -122,7 +122,7 @@ def test_read_copy_expires(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_a_merge_drops_the_copy_of_the_old_generation_in_its_own_commit(world: World) -> None:
+def test_a_merge_drops_the_copy_of_the_old_generation_in_its_own_commit(world: InstalledTable) -> None:
     bring(world, FIRST, THIRD - 1)
     with world.stores.hot.transaction("late", "row") as connection:
         execute(
@@ -148,7 +148,7 @@ def test_a_merge_drops_the_copy_of_the_old_generation_in_its_own_commit(world: W
 
 
 @pytest.mark.slow
-def test_an_expiry_drops_the_copy(world: World) -> None:
+def test_an_expiry_drops_the_copy(world: InstalledTable) -> None:
     bring(world, FIRST, THIRD - 1)
     years_later = NOW + timedelta(days=365 * 9)
     world.stores.ledger.place_hold("market_bars", days_ago(THIRD), "test", "test")
@@ -164,7 +164,7 @@ def test_an_expiry_drops_the_copy(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_a_damaged_object_is_refused_and_leaves_nothing(world: World) -> None:
+def test_a_damaged_object_is_refused_and_leaves_nothing(world: InstalledTable) -> None:
     record = world.stores.ledger.unit("market_bars", days_ago(SECOND))
     assert record is not None
     client = world.stores.objects._client
@@ -178,14 +178,14 @@ def test_a_damaged_object_is_refused_and_leaves_nothing(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_empty_range_and_hot_range(world: World) -> None:
+def test_empty_range_and_hot_range(world: InstalledTable) -> None:
     with pytest.raises(errors.PermanentError, match="an empty range"):
         bring(world, THIRD, SECOND)
     assert [b.state for b in bring(world, 0, -1)] == ["as it is"]
 
 
 @pytest.mark.slow
-def test_deep_archive_restore_is_requested_and_a_later_run_continues(glacier: World) -> None:
+def test_deep_archive_restore_is_requested_and_a_later_run_continues(glacier: InstalledTable) -> None:
     range_of = (glacier.stores, glacier.dataset, OLD, OLD + timedelta(days=1))
     look(glacier, LOOKS)
     [first] = rehydrate.rehydrate(*range_of, NOW, WEEK, "test")
@@ -201,7 +201,7 @@ def test_deep_archive_restore_is_requested_and_a_later_run_continues(glacier: Wo
 
 
 @pytest.mark.slow
-def test_kill_leaves_no_partial_read_copy(settings: Settings, world: World) -> None:
+def test_kill_leaves_no_partial_read_copy(settings: Settings, world: InstalledTable) -> None:
     before = everything(world)
     seed = choose_seed()
     dice = random.Random(seed)

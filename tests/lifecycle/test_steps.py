@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import CheckpointReport
@@ -29,7 +29,7 @@ END$$;
 CREATE TRIGGER refuse BEFORE UPDATE ON tiering.move FOR EACH ROW EXECUTE FUNCTION tiering.refuse()"""
 
 
-def take(world: World, ids: list[int], step: MoveStep) -> GroupOutcome:
+def take(world: InstalledTable, ids: list[int], step: MoveStep) -> GroupOutcome:
     shown: list[CheckpointReport] = []
     outcome = run_step(world.stores, step, ids, world.now, "the group's run", shown.append)
     assert shown == []

@@ -16,7 +16,7 @@ from pydantic import SecretStr
 from tests.lifecycle.store_failures import assert_clear, with_settings
 from tests.support.fakes import Tripwire, wired
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy, http_answer
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
@@ -29,19 +29,19 @@ from tiering.stores.postgres.connection import execute
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         yield opened
 
 
-def begin(world: World, transition: Transition = Transition.HOT_TO_WARM) -> int:
+def begin(world: InstalledTable, transition: Transition = Transition.HOT_TO_WARM) -> int:
     install.prepare_units(world.stores, world.dataset, world.now)
     plan = lifecycle.plan_dataset(world.stores, world.dataset, world.now, [transition])
     (move_id,) = lifecycle.begin_moves(world.stores, plan)
     return move_id
 
 
-def begin_cold(world: World) -> tuple[int, list[tuple[object, ...]]]:
+def begin_cold(world: InstalledTable) -> tuple[int, list[tuple[object, ...]]]:
     """Move one old unit to warm and record its move to the lake."""
     world.insert_day(days_ago(800))
     world.insert_day(days_ago(0))
@@ -52,7 +52,7 @@ def begin_cold(world: World) -> tuple[int, list[tuple[object, ...]]]:
 # --- servers that are unreachable or deny access ----------------------------------------------------------------
 
 
-def test_unreachable_postgres(world: World, fresh_settings: Settings) -> None:
+def test_unreachable_postgres(world: InstalledTable, fresh_settings: Settings) -> None:
     nobody = SecretStr("postgresql://tiering:very-secret@127.0.0.1:1/trading")
     with (
         with_settings(world, fresh_settings, hot_pg_url=nobody, warm_pg_url=nobody) as stores,
@@ -63,7 +63,7 @@ def test_unreachable_postgres(world: World, fresh_settings: Settings) -> None:
     assert "very-secret" not in str(caught.value)
 
 
-def test_wrong_postgres_password(world: World, fresh_settings: Settings) -> None:
+def test_wrong_postgres_password(world: InstalledTable, fresh_settings: Settings) -> None:
     right = fresh_settings.hot_pg_url.get_secret_value()
     head, _, tail = right.partition("@")
     wrong = SecretStr(f"{head.rpartition(':')[0]}:very-secret@{tail}")
@@ -85,7 +85,7 @@ def test_wrong_postgres_password(world: World, fresh_settings: Settings) -> None
     ],
 )
 def test_unreachable_object_store_or_denied_access(
-    world: World, fresh_settings: Settings, changed: dict[str, object], error: type[errors.TieringError]
+    world: InstalledTable, fresh_settings: Settings, changed: dict[str, object], error: type[errors.TieringError]
 ) -> None:
     move_id, rows = begin_cold(world)
     with with_settings(world, fresh_settings, **changed) as stores, pytest.raises(error) as caught:
@@ -117,7 +117,7 @@ ILL = http_answer("500 Internal Server Error", "InternalError", "try later")
     ids=["500", "full bucket", "cut on the way there", "cut on the way back"],
 )
 def test_object_store_failure_in_each_step_of_an_export(
-    world: World, fresh_settings: Settings, fault: Fault, expected: type[errors.TieringError] | None
+    world: InstalledTable, fresh_settings: Settings, fault: Fault, expected: type[errors.TieringError] | None
 ) -> None:
     move_id, rows = begin_cold(world)
     proxy = FaultyProxy(fresh_settings.s3_url)
@@ -157,7 +157,7 @@ def error_of(act: Callable[[], object]) -> errors.TieringError | None:
 # --- a source whose columns change ------------------------------------------------------------------------------
 
 
-def change(world: World, statement: str) -> None:
+def change(world: InstalledTable, statement: str) -> None:
     with world.stores.hot.transaction("drift", "market_bars") as connection:
         execute(connection, statement)
 
@@ -192,7 +192,7 @@ def test_a_column_added_to_the_source_is_followed(mode: str, request: pytest.Fix
 
 
 @pytest.mark.slow
-def test_concurrent_runs_share_the_moves_and_do_each_once(world: World) -> None:
+def test_concurrent_runs_share_the_moves_and_do_each_once(world: InstalledTable) -> None:
     for day in range(30, 36):
         world.insert_day(days_ago(day))
     world.insert_day(days_ago(0))
@@ -339,7 +339,7 @@ def test_server_change_during_a_move_is_reported_with_a_remedy_and_the_move_resu
 
 
 @pytest.mark.slow
-def test_missing_bucket_is_reported(world: World, fresh_settings: Settings) -> None:
+def test_missing_bucket_is_reported(world: InstalledTable, fresh_settings: Settings) -> None:
     """SeaweedFS creates a bucket on the first write, so this simulates the response of S3."""
     move_id, rows = begin_cold(world)
     proxy = FaultyProxy(fresh_settings.s3_url)

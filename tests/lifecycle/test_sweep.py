@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import install
 from tiering.lifecycle.sweep import sweep
@@ -22,12 +22,12 @@ from tiering.stores.postgres.connection import execute
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         yield opened
 
 
-def test_partitions_that_stay_empty_are_swept_after_the_grace_period(world: World) -> None:
+def test_partitions_that_stay_empty_are_swept_after_the_grace_period(world: InstalledTable) -> None:
     """A killed load leaves such partitions. Those of future units and those that a user created are kept."""
     days = [(days_ago(day), days_ago(day - 1)) for day in range(60, 30, -1)]
     install.create_units(world.stores, world.dataset, days)
@@ -56,7 +56,7 @@ def test_partitions_that_stay_empty_are_swept_after_the_grace_period(world: Worl
 
 
 @pytest.mark.slow
-def test_table_that_cannot_be_dropped_does_not_stop_the_sweep(world: World) -> None:
+def test_table_that_cannot_be_dropped_does_not_stop_the_sweep(world: InstalledTable) -> None:
     for days in (801, 800, 0):
         world.insert_day(days_ago(days))
     for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
@@ -70,7 +70,7 @@ def test_table_that_cannot_be_dropped_does_not_stop_the_sweep(world: World) -> N
 
 
 @pytest.mark.slow
-def test_trash_without_a_move_waits_for_its_date_and_for_holds(world: World) -> None:
+def test_trash_without_a_move_waits_for_its_date_and_for_holds(world: InstalledTable) -> None:
     stores, far = world.stores, NOW.replace(year=2200)
     unit = Unit("market_bars", days_ago(9), days_ago(8))
     stores.objects.put_new("lake/market_bars/unknown", io.BytesIO(b"x"), 1, hashlib.sha256(b"x").hexdigest())

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(params=["one database", "two databases"])
-def world(request: pytest.FixtureRequest, stack: Stack) -> Iterator[World]:
+def world(request: pytest.FixtureRequest, stack: Stack) -> Iterator[InstalledTable]:
     with stack.postgres.connect("postgres") as connection:
         if not fetch(connection, "SELECT 1 FROM pg_available_extensions WHERE name = 'timescaledb'"):
             pytest.skip("the PostgreSQL server here has no TimescaleDB")
@@ -42,7 +42,7 @@ def world(request: pytest.FixtureRequest, stack: Stack) -> Iterator[World]:
         yield opened
 
 
-def chunks(world: World) -> list[tuple[str, bool]]:
+def chunks(world: InstalledTable) -> list[tuple[str, bool]]:
     """List the warm tier's chunks and whether they are columnstore."""
     with world.stores.warm.transaction("list", "chunks") as connection:
         found = fetch(
@@ -54,7 +54,7 @@ def chunks(world: World) -> list[tuple[str, bool]]:
     return [(name, packed) for name, packed in found]
 
 
-def test_a_unit_is_handed_over_compressed_merged_and_compressed_again(world: World) -> None:
+def test_a_unit_is_handed_over_compressed_merged_and_compressed_again(world: InstalledTable) -> None:
     day = days_ago(30)
     world.insert_day(day, minutes=1440)
     world.insert_day(days_ago(0))
@@ -86,7 +86,9 @@ def test_a_unit_is_handed_over_compressed_merged_and_compressed_again(world: Wor
 
 
 @pytest.mark.parametrize("is_packed", [False, True])
-def test_a_unit_goes_cold_in_one_transaction_and_can_be_undone_until_the_sweep(world: World, is_packed: bool) -> None:
+def test_a_unit_goes_cold_in_one_transaction_and_can_be_undone_until_the_sweep(
+    world: InstalledTable, is_packed: bool
+) -> None:
     day = days_ago(30)
     world.insert_day(day)
     world.insert_day(days_ago(0))
@@ -112,7 +114,7 @@ def test_a_unit_goes_cold_in_one_transaction_and_can_be_undone_until_the_sweep(w
     assert world.rows() == rows
 
 
-def test_failed_commit_leaves_the_chunk_frozen_in_place(world: World) -> None:
+def test_failed_commit_leaves_the_chunk_frozen_in_place(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
@@ -144,7 +146,7 @@ def test_failed_commit_leaves_the_chunk_frozen_in_place(world: World) -> None:
     assert world.rows() == rows
 
 
-def test_compressed_unit_expires_from_the_warm_tier(world: World) -> None:
+def test_compressed_unit_expires_from_the_warm_tier(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
@@ -157,7 +159,7 @@ def test_compressed_unit_expires_from_the_warm_tier(world: World) -> None:
     assert tiers[days_ago(30)] is Tier.EXPIRED
 
 
-def test_move_resumes_after_a_crash_between_compression_and_the_ledger_update(world: World) -> None:
+def test_move_resumes_after_a_crash_between_compression_and_the_ledger_update(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
@@ -170,7 +172,7 @@ def test_move_resumes_after_a_crash_between_compression_and_the_ledger_update(wo
     assert world.rows() == rows
 
 
-def test_partition_created_before_its_rows_becomes_a_readable_chunk(world: World) -> None:
+def test_partition_created_before_its_rows_becomes_a_readable_chunk(world: InstalledTable) -> None:
     install.prepare_units(world.stores, world.dataset, days_ago(30))
     rows = world.insert_day(days_ago(30)) + world.insert_day(days_ago(0))
     for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS):

@@ -11,7 +11,7 @@ import pytest
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tests.support.setups.table_dataset import NOW, POLICIES, World, days_ago
+from tests.support.setups.table_dataset import NOW, POLICIES, InstalledTable, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.lake.lake_file import fetched
@@ -70,7 +70,7 @@ ROWS = (
 
 
 @contextmanager
-def tortured(settings: Settings) -> Iterator[World]:
+def tortured(settings: Settings) -> Iterator[InstalledTable]:
     """Open the stores with a dataset of every difficult type, with rows from 30 days ago and one from today."""
     policies = parse_policies(POLICIES.read_text() + DATASET, str(POLICIES))
     with open_stores(settings, policies) as stores:
@@ -86,19 +86,19 @@ def tortured(settings: Settings) -> Iterator[World]:
             for number, values in enumerate(ROWS, start=1):
                 instant = sql.Literal(days_ago(30) + timedelta(hours=number)).as_string(connection)
                 execute(connection, f"INSERT INTO hot.torture VALUES ({number}, {instant}, {values})")
-        world = World(stores, dataset)
+        world = InstalledTable(stores, dataset)
         add_young_row(world, NOW)
         keep_original(world)
         yield world
 
 
-def add_young_row(world: World, at: datetime) -> None:
+def add_young_row(world: InstalledTable, at: datetime) -> None:
     """Advance the reference clock, which is the time of the newest row."""
     with world.stores.hot.transaction("insert", "a young row") as connection:
         execute(connection, "INSERT INTO hot.torture (id, ts) VALUES (1000, %s)", (at,))
 
 
-def keep_original(world: World) -> None:
+def keep_original(world: InstalledTable) -> None:
     """Save the rows in a table of the warm database, using psycopg2's COPY rather than ours."""
     text = io.BytesIO()
     with world.stores.hot.transaction("keep", "original") as connection, connection.cursor() as cursor:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
@@ -65,7 +65,7 @@ def assert_consistent(world, rows):
 
 def under(world, **ages):
     """The same world under another policy."""
-    return World(world.stores, replace(world.dataset, policy=replace(world.dataset.policy, **ages)))
+    return InstalledTable(world.stores, replace(world.dataset, policy=replace(world.dataset.policy, **ages)))
 
 
 def expiring(world):

@@ -19,9 +19,9 @@ from tests.faults.recovery.mongo_pitr import Archiver
 from tests.faults.tables.shapes import AUDIT, BARS, Shape
 from tests.support.setups.access_client import TODAY, bar, client, installed, run, until_values_are_taken
 from tests.support.setups.document_dataset import open_documents, raw
-from tests.support.setups.postgres_backup import DATABASE, MEMORY, PgWorld
+from tests.support.setups.postgres_backup import DATABASE, MEMORY, ArchivedPostgres
 from tests.support.setups.redis_backup import contents, fill
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tests.support.wait import wait_until
 from tiering.access import QUOTE, SESSION
 from tiering.backup import api as kit
@@ -50,7 +50,7 @@ JOURNEYS = (
 
 
 @dataclass(frozen=True)
-class Place:
+class ServersUnderTest:
     """Servers to try things on, one of them the column's own.
 
     Attributes:
@@ -64,7 +64,7 @@ class Place:
     directory: Path
 
 
-def moves(place: Place) -> None:
+def moves(place: ServersUnderTest) -> None:
     """Bring rows through every tier, a late one with them; then sweep, and check all stores against each other."""
     for shape, transitions in JOURNEYS:
         with open_world(place.settings, shape.dataset) as world:
@@ -88,7 +88,7 @@ def moves(place: Place) -> None:
             assert checked.is_clean, checked.findings
 
 
-def insert_day(world: World, shape: Shape, days: int, count: int) -> None:
+def insert_day(world: InstalledTable, shape: Shape, days: int, count: int) -> None:
     """Write the rows of a day; one that is there stays as it is."""
     begin = int(days_ago(days).timestamp())
     rows = [shape.row(("S1", begin + 60 * minute), minute + 1) for minute in range(count)]
@@ -96,13 +96,13 @@ def insert_day(world: World, shape: Shape, days: int, count: int) -> None:
         execute_values(cursor, shape.insert.format("%s"), rows)
 
 
-def _read(world: World, shape: Shape) -> list[dict[str, Any]]:
+def _read(world: InstalledTable, shape: Shape) -> list[dict[str, Any]]:
     """Read a dataset as users do, whatever tiers it is in."""
     found = query(world.stores, f"SELECT {', '.join(shape.columns)} FROM {shape.dataset}").to_pylist()
     return sorted(found, key=str)
 
 
-def documents(place: Place) -> None:
+def documents(place: ServersUnderTest) -> None:
     """Bring documents through every tier."""
     with open_documents(place.settings) as world:
         everything = [article for days in (0, 3, 300) for article in world.news(days_ago(days), ROWS)]
@@ -112,7 +112,7 @@ def documents(place: Place) -> None:
             assert world.seen() == raw(everything), f"documents differ after {transition}"
 
 
-def access(place: Place) -> None:
+def access(place: ServersUnderTest) -> None:
     """Write and read as applications do, beside the cache and through it."""
 
     async def work(settings: Settings) -> None:
@@ -134,7 +134,7 @@ def access(place: Place) -> None:
 # --- backups ----------------------------------------------------------------------------------------------------
 
 
-def backups(place: Place) -> None:
+def backups(place: ServersUnderTest) -> None:
     """PostgreSQL: a full backup and the WAL after it, verified, and restored to the last row."""
     with _postgres(place) as world:
         with world.streaming() as receiver:
@@ -145,7 +145,7 @@ def backups(place: Place) -> None:
         assert _restored(place, world) == set(range(20))
 
 
-def increments(place: Place) -> None:
+def increments(place: ServersUnderTest) -> None:
     """PostgreSQL: an incremental backup on a full one, verified and restored."""
     with _postgres(place) as world:
         if world.execute("SELECT 1 FROM pg_settings WHERE name = 'summarize_wal'"):
@@ -161,7 +161,7 @@ def increments(place: Place) -> None:
         assert _restored(place, world) >= set(range(100, 120))
 
 
-def snapshots(place: Place) -> None:
+def snapshots(place: ServersUnderTest) -> None:
     """Redis: every type of value, verified, and restored into the same server after a total loss."""
     url = place.settings.redis_url
     assert url is not None
@@ -175,7 +175,7 @@ def snapshots(place: Place) -> None:
         assert contents(redis) == expected
 
 
-def dumps(place: Place) -> None:
+def dumps(place: ServersUnderTest) -> None:
     """MongoDB: every kind of change, replayed from the oplog; and a verified dump of the result."""
     url, catalogue = place.settings.hot_mongo_url, Catalogue(vault_of(place.settings))
     with MongoServer(url) as source, scratch_mongo(MEMORY) as into, MongoServer(into) as target:
@@ -192,7 +192,9 @@ def dumps(place: Place) -> None:
     _take(place, catalogue, StoreName.MONGODB)
 
 
-def _take(place: Place, catalogue: Catalogue, store: StoreName, kind: BackupKind = BackupKind.FULL) -> Backup:
+def _take(
+    place: ServersUnderTest, catalogue: Catalogue, store: StoreName, kind: BackupKind = BackupKind.FULL
+) -> Backup:
     """Take a backup, read it back and start a server on it, as `tiering backup` does."""
     backup = kit.take(place.settings, catalogue, store, kind, "main", datetime.now(UTC))
     backups = kit.backups_of(catalogue, store, "main", place.settings.scratch_dir)
@@ -203,16 +205,16 @@ def _take(place: Place, catalogue: Catalogue, store: StoreName, kind: BackupKind
 
 
 @contextmanager
-def _postgres(place: Place) -> Iterator[PgWorld]:
+def _postgres(place: ServersUnderTest) -> Iterator[ArchivedPostgres]:
     server = SimpleNamespace(postgres=SimpleNamespace(url=place.postgres_url, bin=None))
     scratch = LocalScratchPostgres(MEMORY, find_programs=find_programs)
-    world = PgWorld(server, Catalogue(vault_of(place.settings)), scratch)  # type: ignore[arg-type]
+    world = ArchivedPostgres(server, Catalogue(vault_of(place.settings)), scratch)  # type: ignore[arg-type]
     world.execute("CREATE TABLE IF NOT EXISTS entries (id bigint PRIMARY KEY, made timestamptz DEFAULT now())")
     yield world
     assert world.told == [], world.told
 
 
-def _restored(place: Place, world: PgWorld) -> set[int]:
+def _restored(place: ServersUnderTest, world: ArchivedPostgres) -> set[int]:
     """Restore by the command's own way, start a server on the directory, and read which rows it has."""
     with world.scratch.directory() as private:
         request = RestoreRequest(LATEST, str(private / "data"), datetime.now(UTC))

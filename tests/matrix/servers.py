@@ -23,7 +23,7 @@ from redis import Redis
 from redis.exceptions import RedisError
 
 from tests.matrix import cells
-from tests.matrix.cells import Place
+from tests.matrix.cells import ServersUnderTest
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.servers.older_postgres import older_postgres
 from tests.support.wait import wait_until
@@ -39,7 +39,7 @@ from tiering.stores.mongo.server.connection import MongoServer
 
 STOP_SECONDS = 10.0
 INSTALLED = "the servers: `tiering servers install`"
-Check = Callable[[Place], None]
+Check = Callable[[ServersUnderTest], None]
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ class Server:
 
 
 @contextmanager
-def places_of(server: Server, programs: Path, directory: Path) -> Iterator[Callable[[str], Place]]:
+def places_of(server: Server, programs: Path, directory: Path) -> Iterator[Callable[[str], ServersUnderTest]]:
     """Start a column's server, and ours for all else; yield what makes an empty place on them for a row."""
     if server.start is _mongo and programs != find_mongod():
         _prefer(programs, directory)
@@ -94,7 +94,7 @@ def places_of(server: Server, programs: Path, directory: Path) -> Iterator[Calla
         redis = started.redis or _start_redis(running, find_redis_server(), directory)
         postgres_url = started.postgres_url or partial(_database_of, stack)
 
-        def place(row: str) -> Place:
+        def place(row: str) -> ServersUnderTest:
             url = SecretStr((started.pooled_url or postgres_url)(row))
             postgres_url(row)
             mongo = SecretStr(stack.mongo.url(row))
@@ -109,7 +109,7 @@ def places_of(server: Server, programs: Path, directory: Path) -> Iterator[Calla
             settings = stack.settings().model_copy(update=changed)
             for use in ("lake", "backup", "files"):
                 _make_bucket(settings, use, started.locks_for)
-            return Place(settings, postgres_url, directory)
+            return ServersUnderTest(settings, postgres_url, directory)
 
         yield place
 

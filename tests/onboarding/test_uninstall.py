@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.setups.installation import NOW, Installation, days_ago
-from tests.support.setups.shop import Shop
+from tests.support.setups.shop import OrdersInstallation
 
 SCHEMAS = "SELECT nspname FROM pg_namespace WHERE nspname ~ '^(hot|warm|live|tier)' ORDER BY 1"
 
@@ -15,7 +15,7 @@ def refusal(site):
 
 
 def test_it_refuses_until_nothing_would_be_lost(fresh_settings, tmp_path):
-    shop = Shop.open(fresh_settings, tmp_path)
+    shop = OrdersInstallation.open(fresh_settings, tmp_path)
     shop.move("events", "hot-to-warm")
     assert "tiering untier events" in refusal(shop)
     shop.set_policy(("  events:", "  # events:"))

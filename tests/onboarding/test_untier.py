@@ -4,7 +4,7 @@ import pytest
 
 from tests.support import undone
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import FAMILY, Shop
+from tests.support.setups.shop import FAMILY, OrdersInstallation
 from tiering import errors
 from tiering.context import opened
 from tiering.lifecycle import api as lifecycle
@@ -17,12 +17,12 @@ slow = pytest.mark.slow
 
 @pytest.fixture
 def shop(fresh_settings, tmp_path):
-    return Shop.open(fresh_settings, tmp_path)
+    return OrdersInstallation.open(fresh_settings, tmp_path)
 
 
 @pytest.fixture
 def apart(fresh_two_database_settings, tmp_path):
-    return Shop.open(fresh_two_database_settings, tmp_path)
+    return OrdersInstallation.open(fresh_two_database_settings, tmp_path)
 
 
 @pytest.fixture(params=["shop", pytest.param("apart", marks=slow)])

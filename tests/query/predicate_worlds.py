@@ -21,7 +21,7 @@ from tests.query.predicate_rows import (
     unit_times,
 )
 from tests.query.predicates import MICROSECOND, Predicate, source_sql, truth_of
-from tests.support.setups.document_dataset import ANCHOR, DocumentWorld, open_documents
+from tests.support.setups.document_dataset import ANCHOR, InstalledCollection, open_documents
 from tests.support.setups.table_dataset import NOW, POLICIES
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
@@ -107,7 +107,7 @@ class TableSource:
 class DocumentSource:
     """A collection in the hot MongoDB. The oracle is Python, on the documents as inserted."""
 
-    world: DocumentWorld
+    world: InstalledCollection
     columns: tuple[Column, ...]
     dice: random.Random
     label: str = "_id"

@@ -8,7 +8,7 @@ from decimal import Decimal
 import pytest
 
 from tests.support.fakes import Tripwire, wired_databases
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
@@ -24,23 +24,23 @@ COUNTS = "SELECT count(*) AS n, count(DISTINCT (symbol, ts, source)) AS keys, su
 
 
 @pytest.fixture(params=["one database", "two databases"])
-def world(request: pytest.FixtureRequest) -> Iterator[World]:
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
     name = "fresh_settings" if request.param == "one database" else "fresh_two_database_settings"
     with open_world(request.getfixturevalue(name)) as opened:
         yield opened
 
 
-def select(world: World, statement: str) -> list[dict[str, object]]:
+def select(world: InstalledTable, statement: str) -> list[dict[str, object]]:
     return list(query(world.stores, statement).to_pylist())
 
 
-def fill(world: World) -> None:
+def fill(world: InstalledTable) -> None:
     for days in (0, 30, 900, 3660):
         world.insert_day(days_ago(days))
     install.prepare_units(world.stores, world.dataset, NOW)
 
 
-def test_result_is_the_same_in_every_tier_and_state(world: World) -> None:
+def test_result_is_the_same_in_every_tier_and_state(world: InstalledTable) -> None:
     fill(world)
     expected = select(world, COUNTS)
     assert expected[0]["n"] == expected[0]["keys"] == 240
@@ -64,7 +64,7 @@ def test_result_is_the_same_in_every_tier_and_state(world: World) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("days", [30, 900])
-def test_late_row_wins_before_and_after_its_merge(world: World, days: int) -> None:
+def test_late_row_wins_before_and_after_its_merge(world: InstalledTable, days: int) -> None:
     fill(world)
     world.run()
     world.run()
@@ -86,7 +86,7 @@ def test_late_row_wins_before_and_after_its_merge(world: World, days: int) -> No
 
 
 @pytest.mark.slow
-def test_statement_count_does_not_grow_with_units(world: World) -> None:
+def test_statement_count_does_not_grow_with_units(world: InstalledTable) -> None:
     for days in (0, *range(20, 28)):
         world.insert_day(days_ago(days), symbols=1, minutes=1)
     install.prepare_units(world.stores, world.dataset, NOW)
@@ -118,7 +118,7 @@ CONDITIONS = {
 
 
 @pytest.mark.slow
-def test_filter_pushdown_does_not_change_the_result(world: World) -> None:
+def test_filter_pushdown_does_not_change_the_result(world: InstalledTable) -> None:
     fill(world)
     world.run()
     world.run(Transition.WARM_TO_COLD)
@@ -131,7 +131,7 @@ def test_filter_pushdown_does_not_change_the_result(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_joins_subqueries_and_windows_see_the_same_rows(world: World) -> None:
+def test_joins_subqueries_and_windows_see_the_same_rows(world: InstalledTable) -> None:
     fill(world)
     world.run()
     pairs = select(
@@ -147,7 +147,7 @@ def test_joins_subqueries_and_windows_see_the_same_rows(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_numeric_nan_is_null_and_appears_in_exact(world: World) -> None:
+def test_numeric_nan_is_null_and_appears_in_exact(world: InstalledTable) -> None:
     fill(world)
     with world.stores.hot.transaction("spoil", "a bar") as connection:
         execute(connection, "UPDATE hot.market_bars SET open = 'NaN' WHERE symbol = 'S1' AND ts = %s", (days_ago(900),))
@@ -167,7 +167,7 @@ WRONG = {
 
 
 @pytest.mark.slow
-def test_invalid_sql_is_rejected_with_its_cause(world: World) -> None:
+def test_invalid_sql_is_rejected_with_its_cause(world: InstalledTable) -> None:
     world.insert_day(days_ago(0))
     for statement, cause in WRONG.items():
         with pytest.raises(BadQuery, match=cause):
@@ -175,7 +175,7 @@ def test_invalid_sql_is_rejected_with_its_cause(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_dataset_that_is_not_installed_raises_not_found(world: World) -> None:
+def test_dataset_that_is_not_installed_raises_not_found(world: InstalledTable) -> None:
     with world.stores.hot.transaction("drop", "table") as connection:
         execute(connection, "DROP TABLE hot.financial_statements")
     with pytest.raises(errors.NotFound, match="financial_statements"):
@@ -183,7 +183,7 @@ def test_dataset_that_is_not_installed_raises_not_found(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_large_sort_fits_a_small_memory_limit(world: World) -> None:
+def test_large_sort_fits_a_small_memory_limit(world: InstalledTable) -> None:
     for days in range(8, 20):
         world.insert_day(days_ago(days), symbols=40, minutes=390)
     answer = query(world.stores, "SELECT symbol, ts, close FROM market_bars ORDER BY close, ts", memory_limit="100MB")

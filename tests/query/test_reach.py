@@ -14,7 +14,7 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering.model import Transition
 from tiering.query.api import query
 from tiering.query.plan.syntax import _DATA_FUNCTIONS, DIALECT, ONLY_DATA, BadQuery
@@ -32,7 +32,7 @@ IN_ENVIRONMENT = {
 
 
 @dataclass
-class Outside:
+class ForbiddenResources:
     """Resources that a query must not reach: a directory of files, and a web server that logs requests."""
 
     directory: Path
@@ -57,7 +57,7 @@ class Outside:
 
 
 @pytest.fixture(scope="module")
-def outside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Outside]:
+def outside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForbiddenResources]:
     directory = tmp_path_factory.mktemp("outside")
     with duckdb.connect(str(directory / "rows.duckdb")) as writer:
         writer.execute("CREATE TABLE rows AS SELECT $1 AS word", [CANARY])
@@ -76,12 +76,12 @@ def outside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Outside]:
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Recorder) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        yield Outside(directory, f"http://127.0.0.1:{server.server_port}", requests)
+        yield ForbiddenResources(directory, f"http://127.0.0.1:{server.server_port}", requests)
         server.shutdown()
 
 
 @pytest.fixture(scope="module")
-def world(stack: object, request: pytest.FixtureRequest) -> Iterator[World]:
+def world(stack: object, request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
     """Read-only bars in the hot, warm and cold tiers, with unrelated secrets in the environment."""
     settings: Settings = request.getfixturevalue("settings")
     with pytest.MonkeyPatch.context() as patch, open_world(settings) as opened:
@@ -169,7 +169,7 @@ FRAMES = (
 )
 
 
-def attempts(outside: Outside) -> list[str]:
+def attempts(outside: ForbiddenResources) -> list[str]:
     """Generate forbidden queries: each statement, each function, and seeded combinations in varied spellings."""
     chance = random.Random(SEED)
 
@@ -192,7 +192,7 @@ def attempts(outside: Outside) -> list[str]:
 
 
 @pytest.mark.slow
-def test_files_hosts_and_settings_are_blocked(world: World, outside: Outside) -> None:
+def test_files_hosts_and_settings_are_blocked(world: InstalledTable, outside: ForbiddenResources) -> None:
     before = outside.listing()
     for statement in attempts(outside):
         print(f"seed {SEED}: {statement}")  # shown if the statement is not rejected
@@ -206,7 +206,7 @@ def test_files_hosts_and_settings_are_blocked(world: World, outside: Outside) ->
 
 
 @pytest.mark.slow
-def test_no_credential_can_be_read(world: World) -> None:
+def test_no_credential_can_be_read(world: InstalledTable) -> None:
     settings = query(world.stores, "SELECT name FROM pg_settings").column("name").to_pylist()
     views = query(world.stores, "SELECT schema_name, view_name FROM duckdb_views()").to_pylist()
     statements = ["SELECT * FROM pg_settings"]
@@ -243,20 +243,20 @@ ANSWERED = {
 }
 
 
-def test_queries_on_the_data_are_allowed(world: World) -> None:
+def test_queries_on_the_data_are_allowed(world: InstalledTable) -> None:
     for statement, expected in ANSWERED.items():
         assert query(world.stores, statement).column(0).to_pylist() == [expected], statement
 
 
 @pytest.mark.slow
-def test_a_query_still_spills_to_disk(world: World) -> None:
+def test_a_query_still_spills_to_disk(world: InstalledTable) -> None:
     statement = """SELECT count(*) FROM (SELECT md5(n::VARCHAR) AS word, n FROM range(2000000) AS r(n), market_bars
                    WHERE symbol = 'S1' AND ts = (SELECT min(ts) FROM market_bars) ORDER BY word LIMIT 1900000)"""
     assert query(world.stores, statement, memory_limit="60MB").column(0).to_pylist() == [1_900_000]
     assert not list(Path(world.stores.scratch_dir or "/tmp").glob("tiering-query-*/*"))
 
 
-def test_allowed_files_do_not_carry_over_to_the_next_query(world: World) -> None:
+def test_allowed_files_do_not_carry_over_to_the_next_query(world: InstalledTable) -> None:
     """Each query opens its own engine, which cannot read the files that an earlier query was allowed to."""
     found = query(world.stores, f"SELECT max(ts) AS t FROM market_bars WHERE ts < '{days_ago(800).isoformat()}'")
     assert found.to_pylist()[0]["t"] == days_ago(900) + timedelta(minutes=19)

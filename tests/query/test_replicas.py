@@ -11,7 +11,7 @@ import pytest
 from psycopg2.extensions import make_dsn, parse_dsn
 from pydantic import SecretStr
 
-from tests.support.setups.table_dataset import NOW, World, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.postgres import EmbeddedPostgres as Server
@@ -36,7 +36,7 @@ def replica(stack: Stack) -> Iterator[Server]:
 
 
 @pytest.fixture
-def world(replica: Server, fresh_settings: Settings) -> Iterator[World]:
+def world(replica: Server, fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         for days in (0, 30, 900):
             opened.insert_day(days_ago(days))
@@ -66,7 +66,7 @@ def uses_replica(stores: Stores) -> bool:
         return near is not None
 
 
-def rows(world: World, *, may_use_replica: bool = True) -> list[dict[str, object]]:
+def rows(world: InstalledTable, *, may_use_replica: bool = True) -> list[dict[str, object]]:
     return list(query(world.stores, EVERYTHING, may_use_replica=may_use_replica).to_pylist())
 
 
@@ -80,7 +80,7 @@ def test_wal_end_excludes_the_header_of_an_empty_page() -> None:
 
 
 @pytest.mark.slow
-def test_pattern_selects_the_readable_replicas(world: World) -> None:
+def test_pattern_selects_the_readable_replicas(world: InstalledTable) -> None:
     def find(setting):
         url = make_dsn(world.stores.hot.url.get_secret_value(), options=f"-c tiering.replicas={setting}")
         with closing(Postgres(SecretStr(url), "hot")) as primary:
@@ -91,7 +91,9 @@ def test_pattern_selects_the_readable_replicas(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_replica_serves_queries_in_every_state_of_a_move(world: World, caplog: pytest.LogCaptureFixture) -> None:
+def test_replica_serves_queries_in_every_state_of_a_move(
+    world: InstalledTable, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO)
     expected = rows(world, may_use_replica=False)
     assert len(expected) == 180
@@ -104,7 +106,7 @@ def test_replica_serves_queries_in_every_state_of_a_move(world: World, caplog: p
     assert "falling back to the primary" not in caplog.text
 
 
-def test_committed_writes_are_visible_although_the_replica_lags(world: World, replica: Server) -> None:
+def test_committed_writes_are_visible_although_the_replica_lags(world: InstalledTable, replica: Server) -> None:
     with paused(replica):
         world.insert_day(days_ago(1))
         assert not uses_replica(world.stores)
@@ -114,7 +116,7 @@ def test_committed_writes_are_visible_although_the_replica_lags(world: World, re
 
 
 @pytest.mark.slow
-def test_unit_that_moves_after_the_replica_is_chosen_appears_once(world: World, replica: Server) -> None:
+def test_unit_that_moves_after_the_replica_is_chosen_appears_once(world: InstalledTable, replica: Server) -> None:
     """The replica is paused before the move, while the primary's ledger reflects it."""
     expected = rows(world, may_use_replica=False)
 
@@ -137,7 +139,7 @@ def test_unit_that_moves_after_the_replica_is_chosen_appears_once(world: World, 
 
 
 @pytest.mark.slow
-def test_query_survives_a_replica_failure(world: World, stack: Stack) -> None:
+def test_query_survives_a_replica_failure(world: InstalledTable, stack: Stack) -> None:
     expected = rows(world)
     stack.kill("replica-1")
     assert rows(world) == expected

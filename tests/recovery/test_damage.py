@@ -7,7 +7,7 @@ import pytest
 
 from tests.support import damage
 from tests.support.damage import LAKE_BACKUPS, ROWS, flip_bit, reconcile, sweep, totals
-from tests.support.people import EAST, WEST, West, erase
+from tests.support.people import EAST, WEST, MirrorRegion, erase
 from tests.support.setups.installation import NOW
 from tests.support.setups.lake_table import outside_catalog
 from tiering import errors
@@ -156,7 +156,7 @@ def test_the_scrub_repairs_from_any_intact_copy(site, source, is_deleted):
         site.ok("backup", "lake", "--no-prove")
     if source == WEST:
         damage.set_policy(site, f"regions: {{primary: {EAST}, backups: [{WEST}]}}")
-        site.s3().put_object(Bucket=West(site).bucket, Key=key, Body=intact)
+        site.s3().put_object(Bucket=MirrorRegion(site).bucket, Key=key, Body=intact)
     if is_deleted and source == "an older version":
         site.s3().delete_object(Bucket=bucket, Key=key)
     elif is_deleted:

@@ -18,7 +18,7 @@ from pymongo import MongoClient
 
 from tests.faults.recovery.drill_defects import DEFECTS, Defect
 from tests.faults.recovery.drills import check_planted, run_planted
-from tests.support.setups.drill import KEY, POLICIES, DrillWorld, open_drill_world
+from tests.support.setups.drill import KEY, POLICIES, DrillPlatform, open_drill_world
 from tests.support.wait import wait_until
 from tiering.backup.interface import RestoredStore
 from tiering.embedded import Stack
@@ -39,7 +39,7 @@ SAMPLE = ("missing WAL object", "flipped byte in the base", "wrong slot map", "r
 
 
 @pytest.fixture(scope="module")
-def world() -> Iterator[DrillWorld]:
+def world() -> Iterator[DrillPlatform]:
     with tempfile.TemporaryDirectory(prefix="tiering-drill-") as temporary:
         directory = Path(temporary)
         directory.chmod(0o711)
@@ -50,7 +50,7 @@ def world() -> Iterator[DrillWorld]:
 
 @pytest.mark.slow
 def test_tier_1_is_recovered_within_its_objectives_without_leaking_secrets(
-    world: DrillWorld, caplog: pytest.LogCaptureFixture
+    world: DrillPlatform, caplog: pytest.LogCaptureFixture
 ) -> None:
     canaries = [KEY, *(world.stack.state.secret(name) for name in ("postgres", "redis", "mongo"))]
     seen: set[bytes] = set()
@@ -82,7 +82,7 @@ def test_tier_1_is_recovered_within_its_objectives_without_leaking_secrets(
 
 
 @pytest.mark.slow
-def test_corruption_is_located_and_the_last_good_point_is_restored(world: DrillWorld) -> None:
+def test_corruption_is_located_and_the_last_good_point_is_restored(world: DrillPlatform) -> None:
     world.beat_on(3)
     with world.stores.hot.transaction("corrupt", "positions") as connection:
         positions = fetch(connection, "SELECT count(*) FROM hot.positions")[0][0]
@@ -117,12 +117,12 @@ def test_corruption_is_located_and_the_last_good_point_is_restored(world: DrillW
 
 
 @pytest.mark.parametrize("defect", [d for d in DEFECTS if d.name in SAMPLE], ids=lambda d: d.name.replace(" ", "-"))
-def test_planted_defect_fails_the_drill_with_its_code(world: DrillWorld, defect: Defect) -> None:
+def test_planted_defect_fails_the_drill_with_its_code(world: DrillPlatform, defect: Defect) -> None:
     report = run_planted(world, defect, seed=3)
     assert check_planted(defect, report) == "", markdown_of(report)
 
 
-def test_drill_without_backups_reports_them_missing(world: DrillWorld) -> None:
+def test_drill_without_backups_reports_them_missing(world: DrillPlatform) -> None:
     kit = replace(world.kit(), sources=())
     report = run_drill(kit, 3, Incident.COMPLETE_OUTAGE, seed=1, incident_at=datetime.now(UTC))
     missing = {defect.subject for defect in report.defects if defect.code == "missing_backup"}
@@ -133,7 +133,7 @@ def test_drill_without_backups_reports_them_missing(world: DrillWorld) -> None:
 
 
 @pytest.mark.slow
-def test_the_shipped_probes_answer_as_the_data_says(world: DrillWorld) -> None:
+def test_the_shipped_probes_answer_as_the_data_says(world: DrillPlatform) -> None:
     copies = {
         StoreName.REDIS: RestoredStore(StoreName.REDIS, "main", datetime.now(UTC), world.settings.redis_url, None, "")
     }
@@ -159,7 +159,7 @@ def test_the_shipped_probes_answer_as_the_data_says(world: DrillWorld) -> None:
 
 
 @pytest.mark.slow
-def test_probes_of_mongodb_and_redis_count_rows_and_reject_wrong_queries(world: DrillWorld) -> None:
+def test_probes_of_mongodb_and_redis_count_rows_and_reject_wrong_queries(world: DrillPlatform) -> None:
     def rows(store, text, is_dry=False):
         read = ProbeQuery(StoreName(store), text)
         return ask(world.stores, world.settings.redis_url, read, timedelta(minutes=10), is_dry=is_dry).rows
@@ -190,7 +190,7 @@ def test_probes_of_mongodb_and_redis_count_rows_and_reject_wrong_queries(world: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tier", [2, 3])
-def test_a_released_policy_is_drilled_with_the_shipped_probes(world: DrillWorld, tier: int) -> None:
+def test_a_released_policy_is_drilled_with_the_shipped_probes(world: DrillPlatform, tier: int) -> None:
     released = parse_objectives((POLICIES.parents[1] / "tests/upgrade/policies.yaml").read_text(), "released")
     kit = replace(world.kit(), objectives=released)
     report = run_drill(kit, tier, Incident.COMPLETE_OUTAGE, seed=2, is_quick=True)

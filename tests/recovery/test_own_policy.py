@@ -48,7 +48,7 @@ SERVICES = """from pathlib import Path; from deployments.runtime.services import
 run_services(["postgresql-log", "mongodb-log", "heartbeat"], Path("logs"))"""
 
 
-class Site(Installation):
+class OwnPolicyInstallation(Installation):
     """An installation that fails a test if a command mentions a store or a table that its policy does not name."""
 
     def tiering(self, *words):
@@ -90,7 +90,7 @@ class Site(Installation):
 @pytest.fixture(scope="module")
 def site():
     with new_directory() as parent:
-        site = Site(parent / "site")
+        site = OwnPolicyInstallation(parent / "site")
         for name in ("deployments", "logs"):
             (site.directory / name).mkdir(parents=True)
         (site.directory / ".env").write_text(f"TIERING_BACKUP_DIR={parent / 'backups'}\n")
@@ -217,7 +217,7 @@ def test_a_lost_machine_is_recovered_and_rebuilt(site):
             shutil.copytree(site.setting("backup_dir"), parent / "backups")
         finally:
             site.services.send_signal(signal.SIGCONT)
-        new = Site(parent / "new")
+        new = OwnPolicyInstallation(parent / "new")
         new.directory.mkdir()
         kit = {"TIERING_BACKUP_DIR": str(parent / "backups"), "TIERING_BACKUP_KEY": site.setting("backup_key")}
         ran = Shell(new.directory, prepared=False, variables=kit).run("tiering rebuild --no-start")

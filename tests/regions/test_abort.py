@@ -92,7 +92,7 @@ class Bucket:
             self.objects.pop(name, None)
 
 
-class World:
+class SimulatedRegions:
     """Both regions' databases; also the fence of the eastern one."""
 
     name = STORE
@@ -150,7 +150,7 @@ class World:
 def test_exactly_one_region_ends_writable(histories):
     first, outcomes = choose_seed(), set()
     for seed in range(first, first + histories):
-        world = World(random.Random(seed))
+        world = SimulatedRegions(random.Random(seed))
         try:
             for _ in range(2):
                 world.scheduler.run(world.switch, world.switch, world.abort, world.abort)

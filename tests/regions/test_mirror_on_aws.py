@@ -57,7 +57,7 @@ def classes(objects):
     return {stat.key: stat.storage_class for stat in objects.list()}
 
 
-class Site:
+class RegionFiles:
     """The files of three regions, of which east and west name their buckets. Buckets with default names exist too."""
 
     def __init__(self, moto, directory):
@@ -84,7 +84,7 @@ class Site:
 @pytest.fixture
 def site(moto, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    return Site(moto, tmp_path)
+    return RegionFiles(moto, tmp_path)
 
 
 @pytest.mark.parametrize("status", [200, *(pytest.param(one, marks=pytest.mark.slow) for one in (301, 403))])

@@ -19,7 +19,7 @@ from redis.retry import Retry
 
 from tests.faults.recovery.region_defects import DEFECTS, DRILL_LIFE, Defect, guarded
 from tests.faults.regions.pair import Documents, Keys, Rows, Writer
-from tests.support.setups.two_regions import EAST, LIFE, POLICY, STORES, WEST, World, open_regions
+from tests.support.setups.two_regions import EAST, LIFE, POLICY, STORES, WEST, TwoRegions, open_regions
 from tests.support.wait import run_program, wait_until
 from tiering import errors
 from tiering.launch import command_of
@@ -35,12 +35,12 @@ from tiering.settings import load_settings
 
 
 @pytest.fixture(scope="module")
-def world() -> Iterator[World]:
+def world() -> Iterator[TwoRegions]:
     with open_regions() as opened:
         yield opened
 
 
-def test_every_store_replicates_and_is_read_only(world: World) -> None:
+def test_every_store_replicates_and_is_read_only(world: TwoRegions) -> None:
     wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every replica has caught up")
     copies = world.copies()
     assert copies.keys() == set(STORES)
@@ -56,7 +56,7 @@ def test_every_store_replicates_and_is_read_only(world: World) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("defect", DEFECTS, ids=lambda defect: defect.name)
-def test_the_drill_finds_a_planted_defect(world: World, defect: Defect) -> None:
+def test_the_drill_finds_a_planted_defect(world: TwoRegions, defect: Defect) -> None:
     with defect.plant(world):
         report = drill_regions(world.settings, datetime.now(UTC), DRILL_LIFE)
     assert report is not None
@@ -65,7 +65,7 @@ def test_the_drill_finds_a_planted_defect(world: World, defect: Defect) -> None:
 
 
 @pytest.mark.slow
-def test_drill_of_healthy_regions_passes_and_leaves_the_primary_running(world: World) -> None:
+def test_drill_of_healthy_regions_passes_and_leaves_the_primary_running(world: TwoRegions) -> None:
     with guarded(world):
         report = drill_regions(world.settings, datetime.now(UTC), DRILL_LIFE)
     assert report is not None
@@ -76,7 +76,7 @@ def test_drill_of_healthy_regions_passes_and_leaves_the_primary_running(world: W
     assert (world.status().primary, {copy.role for copy in world.copies().values()}) == (EAST, {Role.COPY})
 
 
-def test_cut_link_is_reported_as_lag_and_replication_catches_up(world: World) -> None:
+def test_cut_link_is_reported_as_lag_and_replication_catches_up(world: TwoRegions) -> None:
     world.west.link.change(is_cut=True)
     try:
         with MongoClient[dict[str, object]](world.east.mongo.url("admin")) as client:
@@ -103,7 +103,7 @@ class Killed(BaseException):
     """Interrupts a failover like a signal: the product does not catch it."""
 
 
-def test_region_that_still_accepts_writes_is_not_replaced(world: World) -> None:
+def test_region_that_still_accepts_writes_is_not_replaced(world: TwoRegions) -> None:
     """Its lease is revoked but it has no guard, so an operator must stop it."""
     one = open_failover(world.settings, POLICY, WEST, print, LIFE)
     one.lease.take(EAST, datetime.now(UTC))
@@ -116,14 +116,14 @@ def test_region_that_still_accepts_writes_is_not_replaced(world: World) -> None:
     assert world.status().primary == EAST
 
 
-def _cut(world: World) -> None:
+def _cut(world: TwoRegions) -> None:
     """Cut the link between the regions, and wait until replication has stopped."""
     world.west.link.change(is_cut=True)
     cut = timedelta(seconds=1)
     wait_until(lambda: (world.copies()["postgresql/main"].lag or cut) > cut, "nothing arrives any more")
 
 
-def test_failover_resumes_after_being_killed_at_every_step(world: World) -> None:
+def test_failover_resumes_after_being_killed_at_every_step(world: TwoRegions) -> None:
     with world.east.postgres.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("CREATE TABLE public.orders AS SELECT 1 AS n")
     wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every replica has caught up")
@@ -177,7 +177,7 @@ def test_failover_resumes_after_being_killed_at_every_step(world: World) -> None
 
 
 @pytest.mark.slow
-def test_lost_region_rejoins_as_a_replica_and_fails_back_without_loss(world: World) -> None:
+def test_lost_region_rejoins_as_a_replica_and_fails_back_without_loss(world: TwoRegions) -> None:
     env = world.env
     with pytest.raises(errors.HeldError, match="us-west-2 has replaced it"):
         require_primary(world.east, env)
@@ -213,7 +213,7 @@ def test_lost_region_rejoins_as_a_replica_and_fails_back_without_loss(world: Wor
 
 
 @pytest.mark.slow
-def test_guard_fences_a_region_whose_lease_was_revoked(world: World) -> None:
+def test_guard_fences_a_region_whose_lease_was_revoked(world: TwoRegions) -> None:
     """The command, as a service runs it: writes to PostgreSQL and MongoDB are refused, and those to Redis wait."""
     log = world.env.with_name("guard.log")
     with log.open("w") as stderr:

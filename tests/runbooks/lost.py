@@ -30,7 +30,7 @@ POLICY = ("retention: 50y", "retention: 51y")
 
 
 @dataclass(frozen=True)
-class Lost:
+class LostInstallation:
     """What is left, and what must come back. `earlier` precedes the last rows, the hold and the erasure."""
 
     backups: Path
@@ -85,7 +85,7 @@ def live_and_lose(parent):
             services.callback(services.enter_context(subprocess.Popen(command, cwd=site.directory, env=variables)).kill)
         key, until, earlier = _live(site)
         policy = (site.directory / "deployments" / "policies.yaml").read_text()
-        lost = Lost(backups, dict(dotenv_values(site.directory / ".env")), policy, key, until, earlier)
+        lost = LostInstallation(backups, dict(dotenv_values(site.directory / ".env")), policy, key, until, earlier)
         services.close()
         for service in SERVICES:
             stack.kill(service)

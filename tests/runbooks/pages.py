@@ -27,7 +27,7 @@ from contextlib import chdir, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.setups.installation import Ran
+from tests.support.setups.installation import CommandResult
 from tests.support.wait import run_program
 from tiering.cli import commands as cli
 
@@ -157,7 +157,7 @@ class Shell:
             self.follow(*SETUP)
 
     def follow(self, page, heading, *, only="", fill=None, codes=None, database="hot"):
-        """Run the commands under a heading, in order, and return a `Ran` for each.
+        """Run the commands under a heading, in order, and return a `CommandResult` for each.
 
         Args:
             page: the file's name without `.md`.
@@ -204,7 +204,7 @@ class Shell:
                 code = cli.run(words)
         finally:
             _set_environment(before)
-        return Ran(code, out.getvalue(), err.getvalue())
+        return CommandResult(code, out.getvalue(), err.getvalue())
 
     def _in_bash(self, text):
         with tempfile.TemporaryDirectory() as name:
@@ -215,7 +215,7 @@ class Shell:
             done = run_program(["bash", state / "script"], Path(self.variables["PWD"]), variables)
             self._definitions = (state / "definitions").read_text()
             self.variables = dict(line.split("=", 1) for line in (state / "variables").read_text().split("\0")[:-1])
-        return Ran(done.returncode, done.stdout, done.stderr)
+        return CommandResult(done.returncode, done.stdout, done.stderr)
 
 
 def _filled(text, fill):

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.runbooks.pages import Shell, follows
-from tests.support.setups.file_dataset import Files
+from tests.support.setups.file_dataset import InstalledFiles
 from tests.support.setups.installation import NOW
 from tiering.context import opened
 
@@ -46,7 +46,7 @@ def test_archived_files_are_restored_in_each_way(served_site):
     def archive(key):
         site.s3().put_object(Bucket=site.setting("files_bucket"), Key=key, Body=b"a chart")
         with chdir(site.directory), opened() as stores:
-            Files(stores, stores.policies.dataset("chart_images"), now).run(now + timedelta(days=800))
+            InstalledFiles(stores, stores.policies.dataset("chart_images"), now).run(now + timedelta(days=800))
         assert states()[key] == ("DEEP_ARCHIVE", "")
 
     def states():

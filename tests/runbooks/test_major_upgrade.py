@@ -10,7 +10,7 @@ import pytest
 from tests.runbooks.lost import new_directory
 from tests.runbooks.pages import Shell
 from tests.support.setups.installation import Installation
-from tests.support.setups.postgres_backup import PgWorld, query
+from tests.support.setups.postgres_backup import ArchivedPostgres, query
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.embedded.binaries import find_postgres_bin
@@ -64,7 +64,7 @@ def test_the_guide_keeps_the_cold_rows_and_the_backups_of_both_versions(server, 
     assert query(server.url, "SELECT count(*) FROM page_views") == [(562,)]
     with site.entered():
         catalogue = open_catalogue(load_settings())
-    world = PgWorld(SimpleNamespace(postgres=SimpleNamespace(url=lambda _: server.url)), catalogue, None)
+    world = ArchivedPostgres(SimpleNamespace(postgres=SimpleNamespace(url=lambda _: server.url)), catalogue, None)
     with world.streaming() as receiver:
         [first] = site.ok("backup", "postgresql", "--no-prove", "--json").json["backups"]
         before = world.insert(0, 3)[1].at

@@ -4,7 +4,7 @@ import pytest
 
 from tests.runbooks.pages import Shell, follows
 from tests.support.setups.installation import Installation
-from tests.support.setups.shop import FAMILY, TABLES, Shop
+from tests.support.setups.shop import FAMILY, TABLES, OrdersInstallation
 from tiering import errors
 from tiering.access import open_sync_access
 from tiering.policy.spans import EARLIEST, LATEST
@@ -89,7 +89,7 @@ def test_rows_come_back_from_the_bucket_with_their_columns_and_sequences(lost):
 
 
 def test_parents_and_children_come_back_into_two_new_databases(fresh_two_database_settings, stack, tmp_path):
-    shop = Shop.open(fresh_two_database_settings, tmp_path)
+    shop = OrdersInstallation.open(fresh_two_database_settings, tmp_path)
     shop.own("ALTER TABLE orders DROP number")
     shop.move("orders", "hot-to-warm", "warm-to-cold")
     lose_databases(shop, stack)

@@ -19,7 +19,7 @@ from tests.support.setups.lake_table import (
     BARS,
     BEGIN,
     DAY,
-    Bench,
+    LakeWithTable,
     bar_rows,
     bench,
     open_lake,
@@ -37,7 +37,7 @@ from tiering.stores.lake.tables import StagedCommit
 __all__ = ["bench"]
 
 
-def test_server_failure_during_a_catalog_query_is_transient(bench: Bench) -> None:
+def test_server_failure_during_a_catalog_query_is_transient(bench: LakeWithTable) -> None:
     """The catalog connects through SQLAlchemy. Its errors must be mapped too, or nothing retries."""
     found: list[BaseException] = []
 
@@ -60,7 +60,7 @@ def test_server_failure_during_a_catalog_query_is_transient(bench: Bench) -> Non
     assert bench.lake.metadata_location("bars")
 
 
-def test_url_that_only_the_driver_accepts_is_a_settings_error(bench: Bench) -> None:
+def test_url_that_only_the_driver_accepts_is_a_settings_error(bench: LakeWithTable) -> None:
     with bench.connect() as connection:
         dsn = f"{connection.dsn} password={connection.info.password}"
     wrong = bench.settings.model_copy(update={"warm_pg_url": SecretStr(dsn)})
@@ -69,7 +69,7 @@ def test_url_that_only_the_driver_accepts_is_a_settings_error(bench: Bench) -> N
 
 
 @pytest.mark.slow
-def test_commit_is_visible_when_the_transaction_commits(bench: Bench) -> None:
+def test_commit_is_visible_when_the_transaction_commits(bench: LakeWithTable) -> None:
     file = bench.bars()
     before = bench.lake.metadata_location("bars")
     staged = bench.lake.stage("bars", add=[file])
@@ -84,7 +84,7 @@ def test_commit_is_visible_when_the_transaction_commits(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_a_rollback_changes_nothing_and_the_stage_can_be_repeated(bench: Bench) -> None:
+def test_a_rollback_changes_nothing_and_the_stage_can_be_repeated(bench: LakeWithTable) -> None:
     first, second = bench.bars(), bench.bars(BEGIN + timedelta(days=1))
     bench.publish(first)
     before = bench.lake.metadata_location("bars")
@@ -102,7 +102,7 @@ def test_a_rollback_changes_nothing_and_the_stage_can_be_repeated(bench: Bench) 
 
 
 @pytest.mark.slow
-def test_one_of_two_concurrent_commits_must_stage_again(bench: Bench) -> None:
+def test_one_of_two_concurrent_commits_must_stage_again(bench: LakeWithTable) -> None:
     first, second = bench.bars(), bench.bars(BEGIN + timedelta(days=1))
     staged = bench.lake.stage("bars", add=[first]), bench.another_lake().stage("bars", add=[second])
     holder, waiter = bench.connect(), bench.connect()
@@ -129,14 +129,14 @@ def test_one_of_two_concurrent_commits_must_stage_again(bench: Bench) -> None:
     assert set(bench.lake.files("bars")) == {first, second}
 
 
-def wait_for_lock(bench: Bench) -> None:
+def wait_for_lock(bench: LakeWithTable) -> None:
     """Wait until a session in this database is waiting for a lock."""
     query = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
     with bench.connect() as connection, connection.cursor() as cursor:
         wait_until(lambda: cursor.execute(query) or cursor.fetchone()[0], "somebody waits for the pointer's row")
 
 
-def test_duckdb_and_pyiceberg_read_the_same_rows(bench: Bench) -> None:
+def test_duckdb_and_pyiceberg_read_the_same_rows(bench: LakeWithTable) -> None:
     rows = bar_rows(BEGIN, 50) + bar_rows(BEGIN + timedelta(days=1), 50)
     bench.publish(bench.write(rows[:50]), bench.write(rows[50:]))
     with duckdb_connection(bench.objects) as duck:
@@ -153,7 +153,7 @@ def test_duckdb_and_pyiceberg_read_the_same_rows(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_partial_row_group_bounds_do_not_prune_a_file(bench: Bench) -> None:
+def test_partial_row_group_bounds_do_not_prune_a_file(bench: LakeWithTable) -> None:
     """Arrow omits min and max for strings above 4 KB, so only some row groups have bounds."""
     rows = bar_rows(BEGIN, 6)
     for row, symbol in zip(rows, ("m", "n", "a", "z" * 5000, None, None), strict=True):
@@ -190,7 +190,7 @@ EVERY_KIND: dict[Kind, Any] = {
 
 
 @pytest.mark.slow
-def test_every_column_kind_is_supported(bench: Bench) -> None:
+def test_every_column_kind_is_supported(bench: LakeWithTable) -> None:
     kinds = list(Kind)
     digits = {Kind.DECIMAL: (38, 2)}
     columns = tuple(
@@ -214,7 +214,7 @@ def test_every_column_kind_is_supported(bench: Bench) -> None:
     assert read | {"uuid": uuid.UUID(int=7)} == expected
 
 
-def test_field_ids_are_preserved(bench: Bench) -> None:
+def test_field_ids_are_preserved(bench: LakeWithTable) -> None:
     schema = outside_catalog(bench.settings).load_table(("lake", "bars")).schema()
     ids = {field.name: field.field_id for field in schema.fields}
     assert ids == {"symbol": 1, "ts": 2, "close": 4, "volume": 7, "_exact": 1000}
@@ -234,7 +234,7 @@ def test_field_ids_are_preserved(bench: Bench) -> None:
         (Span(months=24), ""),
     ],
 )
-def test_no_unit_straddles_a_partition(bench: Bench, unit: Span, partition: str) -> None:
+def test_no_unit_straddles_a_partition(bench: LakeWithTable, unit: Span, partition: str) -> None:
     dataset = f"bars_{str(unit)}"
     bench.lake.ensure_table(dataset, BARS, unit, "ts")
     spec = outside_catalog(bench.settings).load_table(("lake", dataset)).spec()
@@ -274,7 +274,7 @@ def test_concurrent_callers_create_and_evolve_a_table_once(fresh_settings: Setti
 
 
 @pytest.mark.slow
-def test_a_new_column_reaches_the_table_and_old_files_stay_readable(bench: Bench) -> None:
+def test_a_new_column_reaches_the_table_and_old_files_stay_readable(bench: LakeWithTable) -> None:
     bench.publish(bench.bars())
     grown = (*BARS[:3], replace(BARS[3], kind=Kind.INT8), Column("source", "text", Kind.TEXT, field_id=9))
     assert bench.lake.evolve("bars", grown)
@@ -291,7 +291,7 @@ def test_a_new_column_reaches_the_table_and_old_files_stay_readable(bench: Bench
 
 
 @pytest.mark.slow
-def test_dropped_column_stays_for_old_files(bench: Bench) -> None:
+def test_dropped_column_stays_for_old_files(bench: LakeWithTable) -> None:
     bench.publish(bench.bars())
     assert not bench.lake.evolve("bars", BARS[:3])
     assert scanned(bench.settings).column_names == ["symbol", "ts", "close", "volume", "_exact"]
@@ -309,7 +309,7 @@ def test_dropped_column_stays_for_old_files(bench: Bench) -> None:
         replace(BARS[2], field_id=1000),
     ],
 )
-def test_incompatible_schema_change_is_rejected(bench: Bench, changed: Column) -> None:
+def test_incompatible_schema_change_is_rejected(bench: LakeWithTable, changed: Column) -> None:
     before = bench.lake.metadata_location("bars")
     with pytest.raises(errors.SchemaMismatch, match="bars"):
         bench.lake.ensure_table("bars", (*BARS[:2], changed, BARS[3]), DAY, "ts")
@@ -317,7 +317,7 @@ def test_incompatible_schema_change_is_rejected(bench: Bench, changed: Column) -
 
 
 @pytest.mark.slow
-def test_a_swap_replaces_one_file(bench: Bench) -> None:
+def test_a_swap_replaces_one_file(bench: LakeWithTable) -> None:
     old, other = bench.bars(), bench.bars(BEGIN + timedelta(days=1))
     bench.publish(old, other)
     new = bench.bars(count=12)
@@ -330,7 +330,7 @@ def test_a_swap_replaces_one_file(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_a_removed_file_is_gone_for_readers(bench: Bench) -> None:
+def test_a_removed_file_is_gone_for_readers(bench: LakeWithTable) -> None:
     files = [bench.bars(BEGIN + timedelta(days=n)) for n in range(3)]
     bench.publish(*files)
     bench.lake.publish(bench.lake.stage("bars", remove=[files[0].location, files[2].location]))
@@ -344,7 +344,7 @@ def test_a_removed_file_is_gone_for_readers(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_invalid_files_are_rejected(bench: Bench) -> None:
+def test_invalid_files_are_rejected(bench: LakeWithTable) -> None:
     file = bench.bars()
     bench.publish(file)
     before = bench.lake.metadata_location("bars")
@@ -369,7 +369,7 @@ def test_invalid_files_are_rejected(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_a_crash_between_stage_and_apply_leaves_only_orphans(bench: Bench) -> None:
+def test_a_crash_between_stage_and_apply_leaves_only_orphans(bench: LakeWithTable) -> None:
     bench.publish(bench.bars())
     named = bench.lake.snapshot_files("bars")
     prefix = bench.lake.metadata_prefix("bars")
@@ -386,7 +386,7 @@ def test_a_crash_between_stage_and_apply_leaves_only_orphans(bench: Bench) -> No
 
 
 @pytest.mark.slow
-def test_expired_snapshots_release_their_objects(bench: Bench) -> None:
+def test_expired_snapshots_release_their_objects(bench: LakeWithTable) -> None:
     files = [bench.bars(BEGIN + timedelta(days=n)) for n in range(4)]
     for file in files:
         bench.publish(file)
@@ -403,7 +403,7 @@ def test_expired_snapshots_release_their_objects(bench: Bench) -> None:
         bench.lake.expire_snapshots("bars", datetime(2024, 1, 1))
 
 
-def test_unreachable_or_denied_database_is_reported(bench: Bench) -> None:
+def test_unreachable_or_denied_database_is_reported(bench: LakeWithTable) -> None:
     url = bench.settings.warm_pg_url.get_secret_value()
     away = bench.settings.model_copy(update={"warm_pg_url": SecretStr("postgresql://u:hunter2@127.0.0.1:9/none")})
     with pytest.raises(errors.StoreUnavailable) as caught:

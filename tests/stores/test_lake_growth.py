@@ -8,7 +8,7 @@ import pytest
 
 from tests.stores.objects.contract_objects import fetched
 from tests.support.growth import calls
-from tests.support.setups.lake_table import BEGIN, Bench, bench, outside_catalog, scanned
+from tests.support.setups.lake_table import BEGIN, LakeWithTable, bench, outside_catalog, scanned
 from tiering import errors
 from tiering.backup.stores.lake import table_references
 from tiering.stores.lake.catalog import MANIFEST_FILES_MAX
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 __all__ = ["bench"]
 
 
-def test_a_commit_copies_no_earlier_snapshot(bench: Bench) -> None:
+def test_a_commit_copies_no_earlier_snapshot(bench: LakeWithTable) -> None:
     copies = []
     for day in range(8):
         file = bench.bars(BEGIN + timedelta(days=day))
@@ -27,7 +27,7 @@ def test_a_commit_copies_no_earlier_snapshot(bench: Bench) -> None:
     assert len(bench.another_lake()._table("bars").metadata.snapshots) == 8
 
 
-def test_expiring_more_snapshots_takes_no_more_searches(bench: Bench) -> None:
+def test_expiring_more_snapshots_takes_no_more_searches(bench: LakeWithTable) -> None:
     def searches(count: int) -> int:
         for _ in range(count):
             bench.publish(bench.bars())
@@ -42,7 +42,7 @@ def test_expiring_more_snapshots_takes_no_more_searches(bench: Bench) -> None:
     assert scanned(bench.settings).num_rows == 140
 
 
-def test_full_manifest_is_not_rewritten_on_append(bench: Bench) -> None:
+def test_full_manifest_is_not_rewritten_on_append(bench: LakeWithTable) -> None:
     def manifests() -> list[str]:
         table = bench.lake._table("bars")
         return [manifest.manifest_path for manifest in table.current_snapshot().manifests(table.io)]
@@ -61,7 +61,7 @@ def test_full_manifest_is_not_rewritten_on_append(bench: Bench) -> None:
     assert scanned(bench.settings).num_rows == len(files) - 1
 
 
-def test_duplicate_check_reads_only_manifests_of_the_same_month(bench: Bench) -> None:
+def test_duplicate_check_reads_only_manifests_of_the_same_month(bench: LakeWithTable) -> None:
     files = [bench.bars(datetime(year, 1, 5, tzinfo=UTC)) for year in (1965, 1969, 1970, 2024, 2025)]
     for file in files:
         assert calls(lambda file=file: bench.publish(file), "fetch_manifest_entry") == 0
@@ -70,7 +70,7 @@ def test_duplicate_check_reads_only_manifests_of_the_same_month(bench: Bench) ->
             bench.publish(bench.bars(), file)
 
 
-def test_restore_reads_each_metadata_object_once(bench: Bench) -> None:
+def test_restore_reads_each_metadata_object_once(bench: LakeWithTable) -> None:
     files = [bench.bars(BEGIN + timedelta(days=day)) for day in range(4)]
     for file in files:
         bench.publish(file)
@@ -87,7 +87,7 @@ def test_restore_reads_each_metadata_object_once(bench: Bench) -> None:
     assert len(requested) == len(set(requested))
 
 
-def test_snapshot_files_reads_each_manifest_once(bench: Bench) -> None:
+def test_snapshot_files_reads_each_manifest_once(bench: LakeWithTable) -> None:
     reads = {}
     for count in range(1, 13):
         bench.publish(bench.bars(BEGIN + timedelta(days=count)))
@@ -95,7 +95,7 @@ def test_snapshot_files_reads_each_manifest_once(bench: Bench) -> None:
     assert 0 < reads[12] <= 4 * reads[3]
 
 
-def test_commit_size_does_not_grow_with_the_table(bench: Bench) -> None:
+def test_commit_size_does_not_grow_with_the_table(bench: LakeWithTable) -> None:
     """Forty commits merge the manifests twice. Without merging, each commit would list all earlier manifests."""
     files = [bench.bars(BEGIN + timedelta(days=n)) for n in range(40)]
     for file in files:

@@ -60,7 +60,7 @@ def stored_rows(site, user, bucket=None):
     return sum(file["user_id"].to_pylist().count(user) for file in files)
 
 
-class West:
+class MirrorRegion:
     """A second region without databases, which shares the backup bucket."""
 
     def __init__(self, site):

@@ -17,7 +17,7 @@ from tests.ingest.files.parsing import HEADER
 from tests.stores.objects.buckets import made, on_seaweed, write
 from tests.stores.objects.contract_objects import fetched
 from tests.support.difficult import TEXTS, covers
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering.ingest.files.api import load_file
 from tiering.ingest.files.plan.names import SPACES
 from tiering.model import Transition
@@ -31,13 +31,13 @@ SYMBOL_MAX = 2000
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         yield opened
 
 
 @covers("tiering/ingest/files/feed.py:_as_csv", "tiering/stores/parquet/file.py:_write")
-def test_every_tier_returns_text_unchanged(world: World, tmp_path: Path) -> None:
+def test_every_tier_returns_text_unchanged(world: InstalledTable, tmp_path: Path) -> None:
     texts = [text[:SYMBOL_MAX].strip(SPACES) for text in TEXTS.values()]  # loading strips surrounding spaces
     old = days_ago(1500).isoformat()
     with (tmp_path / "bars.csv").open("w", encoding="utf-8", newline="") as file:

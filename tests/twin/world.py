@@ -14,7 +14,7 @@ from anyio.from_thread import start_blocking_portal
 from pyiceberg.catalog.sql import SqlCatalog
 from redis import Redis
 
-from tests.history.shared_world import SharedWorld
+from tests.history.shared_world import SharedServerEnvironment
 from tests.history.world import EAST
 from tests.support.setups.access_client import OneRedis, until_values_are_taken
 from tiering.access import Budgets, open_access
@@ -35,7 +35,7 @@ class Servers:
     redis: OneRedis
 
 
-class TwinWorld(SharedWorld):
+class TwinEnvironment(SharedServerEnvironment):
     """Attributes:
     access: the client. Run its methods, and those of the connections, with `call`.
     postgres: an asyncpg connection to the `hot` and to the `warm` database.
@@ -113,7 +113,7 @@ class TwinWorld(SharedWorld):
 def open_world(servers, databases):
     with (
         tempfile.TemporaryDirectory(prefix="tiering-twin-") as name,
-        closing(TwinWorld(Path(name), servers, databases)) as world,
+        closing(TwinEnvironment(Path(name), servers, databases)) as world,
     ):
         world.open()
         yield world

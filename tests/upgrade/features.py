@@ -20,7 +20,7 @@ from dotenv import dotenv_values
 from pymongo import MongoClient
 
 if TYPE_CHECKING:
-    from tests.upgrade.live import Life
+    from tests.upgrade.live import CommandRecorder
 
 # Read-only commands that both versions run, so that the keys of their output can be compared.
 INSPECTIONS = (
@@ -54,7 +54,7 @@ with opened() as stores:
 """
 
 
-def store_before_backups(life: Life) -> dict[str, Any]:
+def store_before_backups(life: CommandRecorder) -> dict[str, Any]:
     """Create the state that the backups and the row counts must include."""
     url = str(dotenv_values(".env")["TIERING_HOT_MONGO_URL"])
     Path("platform.env").write_text(f"MONGODB_CONNECTION_STRING={url}\nMONGODB_DATABASE=platform\n", encoding="utf-8")
@@ -69,7 +69,7 @@ def store_before_backups(life: Life) -> dict[str, Any]:
     return {"adopt": [switched_at, rounds], "erasure": erasure}
 
 
-def store(life: Life) -> dict[str, Any]:
+def store(life: CommandRecorder) -> dict[str, Any]:
     """Create the rest. The drill needs the backups and a running WAL archiver."""
     subprocess.run([sys.executable, "-c", DEPLOY_PRELOAD_MODEL], check=True)
     life.must("alerts silence StorageFills --reason upgrade")
@@ -77,7 +77,7 @@ def store(life: Life) -> dict[str, Any]:
     return {"recovery": drill(life, "drill.json")} | inspect(life)
 
 
-def reopen(life: Life) -> dict[str, Any]:
+def reopen(life: CommandRecorder) -> dict[str, Any]:
     """Read all of that state, and continue each sequence by one step."""
     found = inspect(life)
     switched_at = life.must("adopt back platform.env")["switched_at"]
@@ -92,13 +92,13 @@ def reopen(life: Life) -> dict[str, Any]:
     return found
 
 
-def drill(life: Life, evidence: str) -> list[str]:
+def drill(life: CommandRecorder, evidence: str) -> list[str]:
     """Return the components that a drill recovers without defects. It may miss the RPO, as the heartbeat is stopped."""
     report = life.run(f"drill --evidence {evidence}")
     return [one["component"] for one in report["measured"] if one["is_recovered"] and not report["defects"]]
 
 
-def inspect(life: Life) -> dict[str, Any]:
+def inspect(life: CommandRecorder) -> dict[str, Any]:
     """Return the facts that must be the same before and after the upgrade."""
     for line in INSPECTIONS:
         life.run(line)

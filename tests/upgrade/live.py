@@ -55,7 +55,7 @@ INSPECTIONS = (
 )  # fmt: skip
 
 
-class Life:
+class CommandRecorder:
     """Runs the commands of one version in one directory, and records their output and exit codes."""
 
     def __init__(self, project: Path, directory: Path) -> None:
@@ -116,7 +116,7 @@ def views() -> dict[str, list[str]]:
         return dict(cursor.fetchall())
 
 
-def live(life: Life) -> dict[str, Any]:
+def live(life: CommandRecorder) -> dict[str, Any]:
     (life.directory / "deployments").mkdir()
     shutil.copy(Path(__file__).with_name("policies.yaml"), life.directory / "deployments")
     (life.directory / "application").mkdir()
@@ -147,7 +147,7 @@ def live(life: Life) -> dict[str, Any]:
     return {"rows": rows, "views": views(), "features": stored}
 
 
-def move(life: Life) -> None:
+def move(life: CommandRecorder) -> None:
     """Move units into every tier and every condition."""
     life.load(BAD_DAY, low=9)  # low is above high, so a checkpoint quarantines the unit
     due = life.must("plan --dataset market_bars", *AT)["plans"][0]["moves"]
@@ -165,7 +165,7 @@ def move(life: Life) -> None:
     life.load(away["warm"], LATE_HOUR + 1)  # this one waits for the next merge
 
 
-def look(life: Life) -> dict[str, Any]:
+def look(life: CommandRecorder) -> dict[str, Any]:
     before = json.loads((life.directory / "live.json").read_text(encoding="utf-8"))
     life.must("stack up")  # the old servers still run, as after `git pull`
     life.must("install", *AT)
@@ -242,7 +242,7 @@ def main() -> None:
     what, project, directory = sys.argv[1], *(Path(name).resolve() for name in sys.argv[2:4])
     sys.path[0] = str(project)
     os.chdir(directory)
-    life = Life(project, directory)
+    life = CommandRecorder(project, directory)
     found: dict[str, Any] = {}
     try:
         found = {"live": live, "look": look}[what](life)

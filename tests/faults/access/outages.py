@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tiering.embedded import Stack
 
 
-class Struck(Protocol):
+class OutageTarget(Protocol):
     """What an outage needs to know of a ground."""
 
     stack: Stack
@@ -43,14 +43,14 @@ ALL = (POSTGRES_KILLED, S3_KILLED, POSTGRES_CUT, S3_CUT)
 SERVICES = {POSTGRES_KILLED: "postgres", S3_KILLED: "s3", MONGO_KILLED: "mongo"}
 
 
-def strike(outage: str, ground: Struck, job: Job, dice: random.Random) -> str:
+def strike(outage: str, ground: OutageTarget, job: Job, dice: random.Random) -> str:
     """Let it happen while one mover works; return what went wrong beyond a clear error, empty if nothing."""
     if outage in SERVICES:
         return _kill_server(SERVICES[outage], ground, job, dice)
     return _cut(outage, ground, job, dice)
 
 
-def _kill_server(service: str, ground: Struck, job: Job, dice: random.Random) -> str:
+def _kill_server(service: str, ground: OutageTarget, job: Job, dice: random.Random) -> str:
     child = mover.start(ground.settings, ground.policies, job, ground.log)
     mover.await_ready(child)
     time.sleep(dice.uniform(0, 0.25))  # the instant is what the dice choose; nothing waits for anything here
@@ -62,7 +62,7 @@ def _kill_server(service: str, ground: Struck, job: Job, dice: random.Random) ->
     return outcome.message if outcome.ending == "bug" else ""
 
 
-def _cut(outage: str, ground: Struck, job: Job, dice: random.Random) -> str:
+def _cut(outage: str, ground: OutageTarget, job: Job, dice: random.Random) -> str:
     mongo = ground.settings.hot_mongo_url
     if outage == MONGO_CUT:
         assert mongo is not None

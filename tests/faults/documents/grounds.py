@@ -65,8 +65,8 @@ OF_THE_LAKE = ("s3.", "warm.catalog")
 
 
 @dataclass
-class DocumentsGround:
-    """A `ports.Ground`. `stores` are the parent's own, for looking; movers open theirs.
+class DocumentFaultTarget:
+    """A `ports.FaultTarget`. `stores` are the parent's own, for looking; movers open theirs.
 
     Attributes:
         young, old, ancient: the units' days: due for warm, for cold, and past retention.
@@ -99,7 +99,7 @@ class DocumentsGround:
 
         return Inspector(self)
 
-    # -- the Ground protocol --------------------------------------------------------------------------------
+    # -- the FaultTarget protocol ---------------------------------------------------------------------------
 
     def primes(self, dice: random.Random) -> Iterator[Job]:
         earlier = NOW - YEARS_EARLIER
@@ -243,7 +243,7 @@ def ms(day: datetime) -> int:
 @contextmanager
 def open_ground(
     two_databases: bool, stack: Stack, directory: Path, seed: int, kills: Mapping[str, int]
-) -> Iterator[DocumentsGround]:
+) -> Iterator[DocumentFaultTarget]:
     """Make fresh databases and a bucket, seed the units, start the writers; stop and drop all of it at the end."""
     expiring = kills.get(Transition.EXPIRE, 0) + 2
     old = kills.get(Transition.WARM_TO_COLD, 0) * 3 // 2 + SPARE_UNITS  # a mover that is missed uses one up as well
@@ -266,7 +266,7 @@ def open_ground(
         groups = [(YOUNG, young), (OLD, old), (ANCIENT, ancient)]
         days = [[MIDNIGHT - timedelta(days=first + i) for i in range(n)] for first, n in groups]
         young_days, old_days, gone = days
-        ground = DocumentsGround(
+        ground = DocumentFaultTarget(
             stack, settings, policies, stores, dataset, young_days, old_days, gone, directory, expiring=expiring
         )
         _seed(ground)
@@ -301,7 +301,7 @@ def _drop(stack: Stack, names: list[str], bucket: str) -> None:
     stack.s3.client().delete_bucket(Bucket=bucket)
 
 
-def _seed(ground: DocumentsGround) -> None:
+def _seed(ground: DocumentFaultTarget) -> None:
     """Insert documents of every day; each writer goes on with its own."""
     versions: list[tuple[str, Version]] = []
     for day in [MIDNIGHT, *ground.young, *ground.old, *ground.ancient]:
@@ -315,7 +315,7 @@ def _seed(ground: DocumentsGround) -> None:
         ground.journal.note("a", key, version)
 
 
-def _start_writers(ground: DocumentsGround, name: str, seed: int) -> None:
+def _start_writers(ground: DocumentFaultTarget, name: str, seed: int) -> None:
     settings, ancient = ground.settings, {ms(day) for day in ground.ancient}
     for number in range(1, WRITERS + 1):
         log = ground.directory / f"{name}.{number}.log"

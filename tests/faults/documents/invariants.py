@@ -24,7 +24,7 @@ from tiering.query.api import query
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
 
 if TYPE_CHECKING:
-    from tests.faults.documents.grounds import DocumentsGround
+    from tests.faults.documents.grounds import DocumentFaultTarget
 
 DAY = timedelta(days=1)
 LOOKS_MAX = 6
@@ -35,7 +35,7 @@ Seen = dict[bytes, bytes]
 class Inspector:
     """Inspects one ground. Caches the documents of lake objects, which are write-once."""
 
-    def __init__(self, ground: DocumentsGround) -> None:
+    def __init__(self, ground: DocumentFaultTarget) -> None:
         self.ground = ground
         self._objects: dict[str, list[bytes]] = {}
 

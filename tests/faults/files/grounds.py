@@ -46,8 +46,8 @@ WORKS = {Transition.ARCHIVE: 50, Transition.EXPIRE: 26, SWEEP: 22, FINISH: 2}
 
 
 @dataclass
-class FilesGround:
-    """A `ports.Ground`. Ages are those in the ledger: the store's own dates are all of today.
+class FileFaultTarget:
+    """A `ports.FaultTarget`. Ages are those in the ledger: the store's own dates are all of today.
 
     Attributes:
         begins: the begin of each seeded key's unit.
@@ -74,7 +74,7 @@ class FilesGround:
         s = self.settings
         return s.s3_url, s.s3_access_key.get_secret_value(), s.s3_secret_key.get_secret_value(), s.s3_region
 
-    # -- the Ground protocol --------------------------------------------------------------------------------
+    # -- the FaultTarget protocol ---------------------------------------------------------------------------
 
     def primes(self, dice: random.Random) -> Iterator[Job]:
         for work in (Transition.ARCHIVE, Transition.EXPIRE, SWEEP, FINISH):
@@ -165,7 +165,7 @@ class FilesGround:
 
 
 @contextmanager
-def open_ground(stack: Stack, directory: Path, seed: int, kills: Mapping[str, int]) -> Iterator[FilesGround]:
+def open_ground(stack: Stack, directory: Path, seed: int, kills: Mapping[str, int]) -> Iterator[FileFaultTarget]:
     """Make a fresh database and buckets, seed the months, start the writer; stop and drop all of it at the end."""
     name = f"o{seed}_{secrets.token_hex(3)}"
     settings = _create(stack, name)
@@ -177,7 +177,7 @@ def open_ground(stack: Stack, directory: Path, seed: int, kills: Mapping[str, in
     with open_stores(own, policies) as stores:
         install.install_schemas(stores)
         dataset = lifecycle.dataset_named(stores, DATASET)
-        ground = FilesGround(stack, settings, policies, stores, dataset, directory)
+        ground = FileFaultTarget(stack, settings, policies, stores, dataset, directory)
         due = min(kills.get(Transition.ARCHIVE, 0) * 3 // 2 + 4, ENDED_MONTHS - DUE_MONTHS - 4)
         ended = (kills.get(Transition.EXPIRE, 0) + kills.get(SWEEP, 0)) * 3 // 2 + 4
         _seed(ground, [*range(DUE_MONTHS, DUE_MONTHS + due), *range(ENDED_MONTHS, ENDED_MONTHS + ended)])
@@ -206,7 +206,7 @@ def _create(stack: Stack, name: str) -> Settings:
     )
 
 
-def _seed(ground: FilesGround, months: list[int]) -> None:
+def _seed(ground: FileFaultTarget, months: list[int]) -> None:
     """Write objects, and have the ledger know them as of months ago: nobody can give an object a date."""
     for month in months:
         begin = unit_of(NOW - month * MONTH, ground.dataset.unit)[0]
@@ -223,7 +223,7 @@ def _seed(ground: FilesGround, months: list[int]) -> None:
         put_objects(connection, records)
 
 
-def _start_writer(ground: FilesGround, name: str, seed: int) -> None:
+def _start_writer(ground: FileFaultTarget, name: str, seed: int) -> None:
     log = ground.directory / f"{name}.log"
     log.touch()
     Path(f"{log}.errors").touch()

@@ -24,7 +24,7 @@ from tests.faults.flows.own_day import SUNDAY
 from tests.faults.flows.schedules import ENDED
 from tests.faults.rows import OUT, merge
 from tests.infra.compose import Compose, new_compose
-from tests.infra.compose_site import Site
+from tests.infra.compose_site import ComposeInstallation
 from tests.support.interrupts import run_interruptible
 from tests.support.setups.installation import SHIPPED
 from tests.support.wait import wait_until
@@ -41,11 +41,11 @@ LAST = ("backup/lake-full", "dr-drill/tier-3")
 """Run again at the end, when the lake has files."""
 
 
-class Day:
+class ComposeCampaign:
     """One Compose project and its Prefect server. `problems` collects what must not happen."""
 
     def __init__(self, compose: Compose) -> None:
-        self.compose, self.site, self.api = compose, Site(compose), PrefectServer(compose.env)
+        self.compose, self.site, self.api = compose, ComposeInstallation(compose), PrefectServer(compose.env)
         self.problems: list[str] = []
         self.runs: Counter[str] = Counter()
 
@@ -132,7 +132,7 @@ def main() -> int:
     arguments = parser.parse_args()
     seed = secrets.randbelow(100_000) if arguments.seed is None else arguments.seed
     print(f"compose day: seed {seed}", flush=True)
-    with new_compose() as compose, closing((day := Day(compose)).api):
+    with new_compose() as compose, closing((day := ComposeCampaign(compose)).api):
         day.configure()
         day.start(seed)
         day.carry_out(arguments.sample)

@@ -32,7 +32,7 @@ from tests.faults.flows.schedules import ENDED, Application, has_answer
 from tests.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
 from tests.support.servers.prefect_server import serve
-from tests.support.servers.shared_prefect import LOGIN, Shared, add_other_project
+from tests.support.servers.shared_prefect import LOGIN, SharedPrefectServer, add_other_project
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
@@ -73,10 +73,10 @@ UNUSED = re.compile("mongo|redis|market|trading", re.IGNORECASE)
 LOOK_EVERY = 5.0
 
 
-class Day:
+class SharedPrefectCampaign:
     """The user's project directory and the shared server. `problems` collects what must not happen."""
 
-    def __init__(self, project: Path, shared: Shared) -> None:
+    def __init__(self, project: Path, shared: SharedPrefectServer) -> None:
         self.project, self.shared, self.user = project, shared, Installation(project)
         self.problems: list[str] = []
         self.runs: Counter[str] = Counter()
@@ -189,7 +189,7 @@ class Day:
         self.problems += [f"the task run {one['name']} has failed" for one in failed]
 
 
-def run_day(directory: Path, seed: int, is_sample: bool) -> Day:
+def run_day(directory: Path, seed: int, is_sample: bool) -> SharedPrefectCampaign:
     """Start the other project's server, run the day, and stop everything."""
     project = directory / "project"
     project.mkdir()
@@ -198,7 +198,7 @@ def run_day(directory: Path, seed: int, is_sample: bool) -> Day:
     with Stack(directory / "theirs", services={"postgres"}) as stack, serve(stack, **settings) as served:
         client = served.client | {"PREFECT_API_AUTH_STRING": LOGIN}
         with contextlib.closing(PrefectServer(client)) as api:
-            day = Day(project, Shared(api, client, add_other_project(api)))
+            day = SharedPrefectCampaign(project, SharedPrefectServer(api, client, add_other_project(api)))
             before = day.shared.snapshot()
             try:
                 day.install()

@@ -37,7 +37,7 @@ from pymongo.errors import PyMongoError
 from redis import RedisCluster
 from redis.exceptions import RedisError
 
-from benchmarks.flow.runs import Api, install_history
+from benchmarks.flow.runs import PrefectApiClient, install_history
 from deployments.demo import data as history
 from deployments.runtime import bringup
 from tests.faults.rows import OUT, merge
@@ -306,7 +306,7 @@ class Campaign:
         for server in (bringup.SERVER, bringup.MONITOR):  # ports of their own: the well-known ones may be taken
             self.stack.state.port(server)
         bringup.up(self.stack.directory, self.project)
-        self.api = Api.of(self.stack)
+        self.api = PrefectApiClient.of(self.stack)
 
     def list_scheduled(self) -> dict[str, Any]:
         """Fetch the deployments that have a schedule, by `flow/name`."""

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.faults.recovery.subjects import (
-    Ground,
+    BackedUpSubjects,
     MongoLogSubject,
     PostgresLogSubject,
     Subject,
@@ -92,7 +92,7 @@ class Play:
         private: an empty directory.
     """
 
-    ground: Ground
+    ground: BackedUpSubjects
     subject: Subject
     choice: random.Random
     private: Path
@@ -391,7 +391,7 @@ OF_RESTORES: dict[str, Fault] = {
 LOGS = (PostgresLogSubject, MongoLogSubject)
 
 
-def scenarios(ground: Ground) -> Iterator[tuple[str, Fault, Subject]]:
+def scenarios(ground: BackedUpSubjects) -> Iterator[tuple[str, Fault, Subject]]:
     """Name every fault of every subject that it fits."""
     for subject in ground.subjects:
         if not isinstance(subject, LOGS):  # WAL and oplog are archived continuously, not backed up
@@ -462,7 +462,7 @@ WRONG = (errors.TieringError, AssertionError, AttributeError, LookupError, OSErr
 """A wrong result, or an error that is not told as one of ours."""
 
 
-def play_one(ground: Ground, fault: Fault, subject: Subject, private: Path, choice: random.Random) -> str:
+def play_one(ground: BackedUpSubjects, fault: Fault, subject: Subject, private: Path, choice: random.Random) -> str:
     """Play one scenario in a directory of its own."""
     private.mkdir(mode=0o711)
     try:

@@ -17,7 +17,7 @@ from typing import Any
 from pydantic import SecretStr
 from redis.exceptions import RedisError
 
-from tests.support.setups.drill import DrillWorld
+from tests.support.setups.drill import DrillPlatform
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.chunks import place_of
 from tiering.backup.plan.heartbeat import first_beat, next_beat
@@ -44,7 +44,7 @@ class Planting:
         prepared: a kit that was opened before the defect.
     """
 
-    world: DrillWorld
+    world: DrillPlatform
     settings: RecoverySettings
     undo: ExitStack
     kit: Callable[[DrillKit], DrillKit]

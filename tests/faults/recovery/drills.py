@@ -20,7 +20,7 @@ from typing import TypeVar
 
 from tests.faults.recovery.drill_defects import DEFECTS, Defect, Planting
 from tests.faults.rows import OUT, merge
-from tests.support.setups.drill import DrillWorld, open_drill_world
+from tests.support.setups.drill import DrillPlatform, open_drill_world
 from tiering.embedded import Stack
 from tiering.model.recovery import DrillReport, Incident
 from tiering.recovery.drill import run_drill
@@ -33,12 +33,12 @@ Item = TypeVar("Item")
 Say = Callable[[str], None]
 
 
-def run_case(world: DrillWorld, tier: int, incident: Incident, seed: int) -> DrillReport:
+def run_case(world: DrillPlatform, tier: int, incident: Incident, seed: int) -> DrillReport:
     """Run one drill as it is, on the bucket as it is."""
     return run_drill(world.kit(), tier, incident, seed=seed)
 
 
-def run_planted(world: DrillWorld, defect: Defect, seed: int) -> DrillReport:
+def run_planted(world: DrillPlatform, defect: Defect, seed: int) -> DrillReport:
     """Plant one defect in a copy of the bucket, or in the primary, and drill."""
     with ExitStack() as undo:
         if defect.is_primary:
@@ -56,7 +56,7 @@ def run_planted(world: DrillWorld, defect: Defect, seed: int) -> DrillReport:
 
 
 @contextmanager
-def copied_bucket(world: DrillWorld) -> Iterator[str]:
+def copied_bucket(world: DrillPlatform) -> Iterator[str]:
     """Copy the backup bucket, so that nothing that is planted stays."""
     client, source = world.stack.s3.client(), world.recovery.backup_bucket
     name = f"planted-{next(_numbers)}-{secrets.token_hex(3)}"
@@ -125,7 +125,7 @@ def draw(items: Sequence[Item], number: int, seed: int) -> list[Item]:
     return [items[place] for place in sorted(places)]
 
 
-def _cases(world: DrillWorld, cases: Sequence[tuple[int, Incident]], seed: int, say: Say) -> dict[str, object]:
+def _cases(world: DrillPlatform, cases: Sequence[tuple[int, Incident]], seed: int, say: Say) -> dict[str, object]:
     failed, seconds = [], []
     for tier, incident in cases:
         report = run_case(world, tier, incident, seed)
@@ -140,7 +140,7 @@ def _cases(world: DrillWorld, cases: Sequence[tuple[int, Incident]], seed: int, 
     }  # fmt: skip
 
 
-def _planted(world: DrillWorld, defects: Sequence[Defect], seed: int, say: Say) -> dict[str, object]:
+def _planted(world: DrillPlatform, defects: Sequence[Defect], seed: int, say: Say) -> dict[str, object]:
     missed = []
     for defect in defects:
         report = run_planted(world, defect, seed)

@@ -30,7 +30,7 @@ from pydantic import SecretStr
 
 from tests.faults.rows import OUT, merge
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import MEMORY, SOURCE, Entry, PgWorld, open_world
+from tests.support.setups.postgres_backup import MEMORY, SOURCE, ArchivedPostgres, Entry, open_world
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind, parse_target
@@ -118,7 +118,7 @@ class Exactness:
     wrong: list[str] = field(default_factory=list)
 
 
-def check_moments(world: PgWorld, chosen: list[tuple[RecoveryTarget, int]], outcome: Exactness) -> None:
+def check_moments(world: ArchivedPostgres, chosen: list[tuple[RecoveryTarget, int]], outcome: Exactness) -> None:
     """Recover to each target on its own server, and compare its rows.
 
     Every target is resolved as a restore resolves it. Those on the same backups share one whole restore, of the last
@@ -144,7 +144,7 @@ def check_moments(world: PgWorld, chosen: list[tuple[RecoveryTarget, int]], outc
                     outcome.wrong.append(f"{target}: rows to {last} expected, {differs(found, last)}")
 
 
-def write_history(world: PgWorld, choice: random.Random) -> tuple[list[Entry], int, dict[str, int]]:
+def write_history(world: ArchivedPostgres, choice: random.Random) -> tuple[list[Entry], int, dict[str, int]]:
     """Write rows one by one beside noise, with backups in between; return them, the first to aim at, and the names."""
     names: dict[str, int] = {}
     stop = threading.Event()
@@ -172,7 +172,7 @@ def write_history(world: PgWorld, choice: random.Random) -> tuple[list[Entry], i
     return entries, first, names
 
 
-def make_noise(world: PgWorld, stop: threading.Event) -> None:
+def make_noise(world: ArchivedPostgres, stop: threading.Event) -> None:
     """Write in longer transactions beside the journal, some of them rolled back."""
     connection = psycopg2.connect(world.url.get_secret_value())
     with connection.cursor() as cursor:
@@ -209,7 +209,7 @@ def choose_moment(
     return "lsn", parse_target(entry.flushed, inclusive=False), row
 
 
-def rows_or_error(world: PgWorld, restored: Path, moment: ResolvedTarget) -> set[int] | str:
+def rows_or_error(world: ArchivedPostgres, restored: Path, moment: ResolvedTarget) -> set[int] | str:
     """Recover a copy of a restored directory to a moment; return the rows, or what went wrong."""
     with world.scratch.directory() as private:
         copy = private / "data"
@@ -280,7 +280,12 @@ def rpo(name: str, seed: int, kills: int, *, is_synchronous: bool) -> dict[str, 
 
 
 def live(
-    world: PgWorld, choice: random.Random, losses: Losses, life: int, is_synchronous: bool, over: threading.Event
+    world: ArchivedPostgres,
+    choice: random.Random,
+    losses: Losses,
+    life: int,
+    is_synchronous: bool,
+    over: threading.Event,
 ) -> None:
     """One life of the server: it streams, is written to, and is lost."""
     over.clear()
@@ -328,7 +333,7 @@ def check_writer(rows: list[int], losses: Losses) -> None:
         losses.wrong.append(f"rows of one writer with a hole before {rows[-1]}")
 
 
-def write(world: PgWorld, first: int, acknowledged: dict[int, float]) -> None:
+def write(world: ArchivedPostgres, first: int, acknowledged: dict[int, float]) -> None:
     """Insert row after row, each in a transaction of its own, until the server is gone."""
     try:
         connection = psycopg2.connect(world.url.get_secret_value())

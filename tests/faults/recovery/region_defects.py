@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-from tests.support.setups.two_regions import EAST, WEST, World
+from tests.support.setups.two_regions import EAST, WEST, TwoRegions
 from tests.support.wait import wait_until
 from tiering.regions.config import read_region_policy
 from tiering.regions.failover import open_failover
@@ -29,17 +29,17 @@ class Defect:
     """One planted defect, and what the drill has to say of whom."""
 
     name: str
-    plant: Callable[[World], AbstractContextManager[None]]
+    plant: Callable[[TwoRegions], AbstractContextManager[None]]
     code: str
     subject: str
 
 
-def lease_of(world: World) -> RegionLease:
+def lease_of(world: TwoRegions) -> RegionLease:
     return open_failover(world.settings, read_region_policy(world.settings.policies), WEST, print, DRILL_LIFE).lease
 
 
 @contextmanager
-def guarded(world: World) -> Iterator[None]:
+def guarded(world: TwoRegions) -> Iterator[None]:
     """Renew the lease as a guard does, and mirror as the primary does: all is well."""
     lease, stop = lease_of(world), threading.Event()
     tenure = lease.take(EAST, datetime.now(UTC))
@@ -63,13 +63,13 @@ def guarded(world: World) -> Iterator[None]:
 
 
 @contextmanager
-def nobody_guards(world: World) -> Iterator[None]:
+def nobody_guards(world: TwoRegions) -> Iterator[None]:
     """There never was a lease: this one comes first."""
     yield
 
 
 @contextmanager
-def lease_not_renewed(world: World) -> Iterator[None]:
+def lease_not_renewed(world: TwoRegions) -> Iterator[None]:
     lease = lease_of(world)
     lease.take(EAST, datetime.now(UTC))
     wait_until(lambda: (found := lease.current()) and found.silent_for > DRILL_LIFE / 3, "the lease is old")
@@ -77,7 +77,7 @@ def lease_not_renewed(world: World) -> Iterator[None]:
 
 
 @contextmanager
-def standby_stopped(world: World) -> Iterator[None]:
+def standby_stopped(world: TwoRegions) -> Iterator[None]:
     """It answers, is in recovery, and gets nothing any more."""
     with guarded(world), world.west.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute("ALTER SYSTEM SET primary_conninfo = ''")
@@ -90,7 +90,7 @@ def standby_stopped(world: World) -> Iterator[None]:
 
 
 @contextmanager
-def secondary_locked(world: World) -> Iterator[None]:
+def secondary_locked(world: TwoRegions) -> Iterator[None]:
     """It answers, is a secondary, and applies nothing."""
     with guarded(world), world.west.mongo.connect_as_member() as client:
         client.admin.command("fsync", lock=True)
@@ -101,7 +101,7 @@ def secondary_locked(world: World) -> Iterator[None]:
 
 
 @contextmanager
-def redis_copy_refused(world: World) -> Iterator[None]:
+def redis_copy_refused(world: TwoRegions) -> Iterator[None]:
     """A replica whose master rejects its password."""
     with guarded(world), world.west.redis.connect("redis-1") as node:
         password = node.config_get("masterauth")["masterauth"]
@@ -114,7 +114,7 @@ def redis_copy_refused(world: World) -> Iterator[None]:
 
 
 @contextmanager
-def _object(world: World, harm: Callable[[object, str], None]) -> Iterator[None]:
+def _object(world: TwoRegions, harm: Callable[[object, str], None]) -> Iterator[None]:
     bucket = world.settings.lake_bucket
     world.east.s3.client().put_object(Bucket=bucket, Key=KEY, Body=DATA)
     with guarded(world):
@@ -129,17 +129,17 @@ def _object(world: World, harm: Callable[[object, str], None]) -> Iterator[None]
             world.west.s3.client().delete_object(Bucket=bucket, Key=KEY)
 
 
-def object_missing(world: World) -> AbstractContextManager[None]:
+def object_missing(world: TwoRegions) -> AbstractContextManager[None]:
     return _object(world, lambda client, bucket: client.delete_object(Bucket=bucket, Key=KEY))
 
 
-def object_flipped(world: World) -> AbstractContextManager[None]:
+def object_flipped(world: TwoRegions) -> AbstractContextManager[None]:
     flipped = bytes([DATA[0] ^ 0x10]) + DATA[1:]
     return _object(world, lambda client, bucket: client.put_object(Bucket=bucket, Key=KEY, Body=flipped))
 
 
 @contextmanager
-def _described(world: World, region: str, change: Callable[[str], str]) -> Iterator[None]:
+def _described(world: TwoRegions, region: str, change: Callable[[str], str]) -> Iterator[None]:
     """Change the lines that say where a region is."""
     file = world.env.with_name(f".env.{region}")
     text = file.read_text()
@@ -151,20 +151,20 @@ def _described(world: World, region: str, change: Callable[[str], str]) -> Itera
             file.write_text(text)
 
 
-def witness_closed(world: World) -> AbstractContextManager[None]:
+def witness_closed(world: TwoRegions) -> AbstractContextManager[None]:
     def change(line: str) -> str:
         return "TIERING_S3_SECRET_KEY=changed-elsewhere\n" if line.startswith("TIERING_S3_SECRET_KEY=") else line
 
     return _described(world, "eu-west-1", change)
 
 
-def address_of_the_primary(world: World) -> AbstractContextManager[None]:
+def address_of_the_primary(world: TwoRegions) -> AbstractContextManager[None]:
     url = world.settings.hot_pg_url.get_secret_value()
     return _described(world, WEST, lambda line: f"{line.partition('=')[0]}={url}\n" if "_PG_URL" in line else line)
 
 
 @contextmanager
-def role_without_rights(world: World) -> Iterator[None]:
+def role_without_rights(world: TwoRegions) -> Iterator[None]:
     """Programs there log in with a role that may read, and not promote."""
     with world.east.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute("CREATE ROLE reader LOGIN PASSWORD 'reader' IN ROLE pg_read_all_data")

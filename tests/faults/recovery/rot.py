@@ -26,9 +26,9 @@ from typing import Any
 from pydantic import SecretStr
 from pymongo import MongoClient
 
-from tests.faults.recovery.rot_world import RotWorld, Step, open_rot_world
+from tests.faults.recovery.rot_world import BackedUpServers, Step, open_rot_world
 from tests.faults.rows import OUT, merge
-from tests.support.setups.postgres_backup import MEMORY, SOURCE, PgWorld
+from tests.support.setups.postgres_backup import MEMORY, SOURCE, ArchivedPostgres
 from tiering import errors
 from tiering.backup.lake import restore as restore_lake
 from tiering.backup.mongo import restore as restore_mongo
@@ -108,7 +108,7 @@ def _part(store: str, file: str) -> str:
     return file.split("/")[0].split("-")[0] or "part"
 
 
-def flip_steps(world: RotWorld, steps: Sequence[Step], choice: random.Random, flips: int, say: Say) -> Found:
+def flip_steps(world: BackedUpServers, steps: Sequence[Step], choice: random.Random, flips: int, say: Say) -> Found:
     """Flip bytes, one kind of object after another, and have each read as a restore does."""
     found, readers = Found(), dict[str, list[Step]]()
     for step in steps:
@@ -148,7 +148,7 @@ def grouped(names: Sequence[str]) -> dict[str, list[str]]:
 
 
 @contextmanager
-def flipped(world: RotWorld, name: str, choice: random.Random) -> Iterator[str]:
+def flipped(world: BackedUpServers, name: str, choice: random.Random) -> Iterator[str]:
     """Replace an object by itself with one byte changed, for a while; a third of them near its ends."""
     client, bucket = world.stack.s3.client(), world.objects.bucket
     whole: bytes = client.get_object(Bucket=bucket, Key=name)["Body"].read()
@@ -230,7 +230,7 @@ class Whole:
     clear: Callable[[], object] = lambda: None
 
 
-def flip_whole(world: RotWorld, choice: random.Random, count: int, found: Found, say: Say) -> None:
+def flip_whole(world: BackedUpServers, choice: random.Random, count: int, found: Found, say: Say) -> None:
     """Flip a byte of something that a whole restore reads, and restore: no server may be started on it."""
     starts = Starts()
     with ExitStack() as until_end:
@@ -265,7 +265,7 @@ def _servers() -> set[int]:
     return {one.pid for one in everybody} - forked
 
 
-def _wholes(world: RotWorld, starts: Starts, until_end: ExitStack) -> list[Whole]:
+def _wholes(world: BackedUpServers, starts: Starts, until_end: ExitStack) -> list[Whole]:
     found = [Whole("PostgreSQL", lambda: _postgres(world, starts))]
     for kind in (BackupKind.FULL, BackupKind.AOF):
         [backup] = [one for one in world.backups if one.store is StoreName.REDIS and one.kind is kind]
@@ -288,19 +288,19 @@ def _wholes(world: RotWorld, starts: Starts, until_end: ExitStack) -> list[Whole
     return found
 
 
-def _postgres(world: RotWorld, starts: Starts) -> None:
-    pg = PgWorld(world.stack, world.catalogue(), CountedPostgres(starts))
+def _postgres(world: BackedUpServers, starts: Starts) -> None:
+    pg = ArchivedPostgres(world.stack, world.catalogue(), CountedPostgres(starts))
     # Choosing the timeline would read WAL that the restore does not need, where a flipped bit rightly does no harm.
     rows = pg.rows_at(RecoveryTarget(TargetKind.LATEST, timeline=max(world._timelines())))
     assert rows, "the journal has rows"
 
 
-def _redis(world: RotWorld, backup: Backup, starts: Starts) -> None:
+def _redis(world: BackedUpServers, backup: Backup, starts: Starts) -> None:
     with restore_redis.load(world.catalogue(), backup, starts.redis, MEMORY) as copy:
         assert copy.keys
 
 
-def _mongo(world: RotWorld, into: SecretStr) -> None:
+def _mongo(world: BackedUpServers, into: SecretStr) -> None:
     restore_mongo.restore(world.catalogue(), restore_mongo.LATEST, into, now=datetime.now(UTC), source=SOURCE)
 
 

@@ -23,9 +23,8 @@ from pymongo import MongoClient
 from redis import RedisCluster
 
 from tests.faults.recovery.mongo_pitr import Archiver
-from tests.support.setups.postgres_backup import MEMORY, SOURCE, PgWorld
-from tests.support.setups.table_dataset import World as LakeWorld
-from tests.support.setups.table_dataset import days_ago
+from tests.support.setups.postgres_backup import MEMORY, SOURCE, ArchivedPostgres
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.setups.table_dataset import open_world as open_lake_world
 from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
@@ -103,15 +102,15 @@ class Step:
 
 
 @dataclass
-class RotWorld:
+class BackedUpServers:
     """Servers, and a bucket with backups of all of them."""
 
     stack: Stack
     objects: Noting
-    pg: PgWorld
+    pg: ArchivedPostgres
     backups: list[Backup] = field(default_factory=list)
     taken_at: datetime = datetime.min
-    lake: LakeWorld | None = None
+    lake: InstalledTable | None = None
 
     @property
     def vault(self) -> Vault:
@@ -212,7 +211,7 @@ def _started(files: Sequence[Path], slots: Sequence[Slots], parent: Path | None)
 @contextmanager
 def open_rot_world(
     stack: Stack, directory: Path, seed: int, *, redis: SecretStr | None = None, is_small: bool = False
-) -> Iterator[RotWorld]:
+) -> Iterator[BackedUpServers]:
     """Fill servers, and back all of them up.
 
     Args:
@@ -227,7 +226,7 @@ def open_rot_world(
     access, secret = (SecretStr(word) for word in stack.s3.credentials)
     objects = Noting(stack.s3.url, name, access, secret, REGION)
     catalogue = Catalogue(Vault(objects, Keyring(KEY)))
-    world = RotWorld(stack, objects, PgWorld(stack, catalogue, LocalScratchPostgres(MEMORY)))
+    world = BackedUpServers(stack, objects, ArchivedPostgres(stack, catalogue, LocalScratchPostgres(MEMORY)))
     choice = random.Random(seed)
     with ExitStack() as until_end:
         until_end.callback(_clean_postgres, world)
@@ -242,7 +241,7 @@ def open_rot_world(
         yield world
 
 
-def _fill_postgres(world: RotWorld, *, is_small: bool) -> None:
+def _fill_postgres(world: BackedUpServers, *, is_small: bool) -> None:
     pg = world.pg
     pg.execute("CREATE TABLE entries (id bigint PRIMARY KEY, made timestamptz DEFAULT clock_timestamp())")
     with pg.streaming() as receiver:
@@ -262,12 +261,12 @@ def _fill_postgres(world: RotWorld, *, is_small: bool) -> None:
         pg.await_stored(receiver)
 
 
-def _clean_postgres(world: RotWorld) -> None:
+def _clean_postgres(world: BackedUpServers) -> None:
     WalServer(world.pg.url).drop_slot(SLOT)
     world.pg.execute("DROP TABLE entries")
 
 
-def _fill_mongo(world: RotWorld, url: SecretStr) -> None:
+def _fill_mongo(world: BackedUpServers, url: SecretStr) -> None:
     catalogue = world.catalogue()
     with Archiver(catalogue, url) as archiver, MongoClient[dict[str, object]](url.get_secret_value()) as client:
         posts = client["rot"]["posts"]
@@ -281,7 +280,7 @@ def _fill_mongo(world: RotWorld, url: SecretStr) -> None:
         client.drop_database("rot")
 
 
-def _fill_redis(world: RotWorld, url: SecretStr, choice: random.Random) -> None:
+def _fill_redis(world: BackedUpServers, url: SecretStr, choice: random.Random) -> None:
     client = RedisCluster.from_url(url.get_secret_value())
     for number in range(KEYS):
         client.set(f"rot:{number}", choice.randbytes(choice.randrange(500)))
@@ -292,7 +291,7 @@ def _fill_redis(world: RotWorld, url: SecretStr, choice: random.Random) -> None:
         client.delete(f"rot:{number}")
 
 
-def _fill_files(world: RotWorld, directory: Path, choice: random.Random) -> None:
+def _fill_files(world: BackedUpServers, directory: Path, choice: random.Random) -> None:
     tree = directory / "charts"
     tree.mkdir()
     for number in range(FILES):
@@ -307,7 +306,7 @@ def _fill_files(world: RotWorld, directory: Path, choice: random.Random) -> None
         world.backups.append(backup)
 
 
-def _fill_lake(world: RotWorld, lake: LakeWorld) -> None:
+def _fill_lake(world: BackedUpServers, lake: InstalledTable) -> None:
     for day in (1, 2200, 2201):
         lake.insert_day(days_ago(day))
     lake.run(Transition.HOT_TO_WARM)
@@ -320,7 +319,7 @@ def _fill_lake(world: RotWorld, lake: LakeWorld) -> None:
     world.backups.append(found)
 
 
-def _fill_records(world: RotWorld) -> None:
+def _fill_records(world: BackedUpServers) -> None:
     """Write checks of every backup, evidence of two drills, and what the primary looked like."""
     catalogue, vault = world.catalogue(), world.vault
     for backup in world.backups:

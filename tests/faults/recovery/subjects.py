@@ -25,7 +25,7 @@ from redis import RedisCluster
 
 from tests.faults.recovery.mongo_pitr import Archiver
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import DATABASE, MEMORY, SOURCE, PgWorld
+from tests.support.setups.postgres_backup import DATABASE, MEMORY, SOURCE, ArchivedPostgres
 from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.files import restore as restore_files
@@ -221,7 +221,7 @@ def files_of(root: Path) -> Contents:
 
 
 @dataclass(frozen=True)
-class Ground:
+class BackedUpSubjects:
     """Subjects, a bucket that receives their WAL and oplog, and a backup of each.
 
     Attributes:
@@ -242,7 +242,7 @@ class Ground:
 
 
 @contextmanager
-def open_ground(directory: Path, seed: int, key: SecretStr) -> Iterator[Ground]:
+def open_ground(directory: Path, seed: int, key: SecretStr) -> Iterator[BackedUpSubjects]:
     """Start servers, fill them, let their logs flow, and back all of them up."""
     bucket = directory / "bucket"
     bucket.mkdir()
@@ -251,7 +251,7 @@ def open_ground(directory: Path, seed: int, key: SecretStr) -> Iterator[Ground]:
         stack = until_end.enter_context(Stack(directory / "stack", services={"postgres", "mongo", "redis"}))
         into = until_end.enter_context(scratch_mongo())
         subjects = tuple(_subjects(stack, directory, into))
-        pg = PgWorld(stack, catalogue, LocalScratchPostgres(MEMORY))
+        pg = ArchivedPostgres(stack, catalogue, LocalScratchPostgres(MEMORY))
         pg.execute("CREATE TABLE entries (id bigint PRIMARY KEY)")
         mongo = SecretStr(stack.mongo.url("admin"))
         receiver = until_end.enter_context(pg.streaming())
@@ -271,7 +271,7 @@ def open_ground(directory: Path, seed: int, key: SecretStr) -> Iterator[Ground]:
             expected[subject.name] = contents_of(
                 subject, is_late=isinstance(subject, PostgresLogSubject | MongoLogSubject)
             )
-        yield Ground(directory, bucket, subjects, backups, expected)
+        yield BackedUpSubjects(directory, bucket, subjects, backups, expected)
 
 
 def _subjects(stack: Stack, directory: Path, into: SecretStr) -> Iterator[Subject]:
@@ -288,7 +288,7 @@ def _subjects(stack: Stack, directory: Path, into: SecretStr) -> Iterator[Subjec
     yield LakeSubject("lake", SecretStr(""), directory / "lake")
 
 
-def _fill(pg: PgWorld, mongo: SecretStr, redis: SecretStr, directory: Path, choice: random.Random) -> None:
+def _fill(pg: ArchivedPostgres, mongo: SecretStr, redis: SecretStr, directory: Path, choice: random.Random) -> None:
     pg.execute("INSERT INTO entries SELECT generate_series(0, %s)", ROWS - 1)
     _write(mongo, 0)
     client: Any = RedisCluster.from_url(redis.get_secret_value())

@@ -31,7 +31,7 @@ from urllib.parse import urlsplit
 import psycopg2
 import pytest
 
-from tests.faults.regions.pair import Pair, Rows, Writer, execute, open_pair
+from tests.faults.regions.pair import AlternatingRegions, Rows, Writer, execute, open_pair
 from tests.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
 from tests.support.setups.two_regions import EAST, POLICY
@@ -82,7 +82,7 @@ def families(pids: Iterable[int]) -> Iterator[int]:
 
 
 class Campaign:
-    def __init__(self, pair: Pair, seed: int, life: timedelta) -> None:
+    def __init__(self, pair: AlternatingRegions, seed: int, life: timedelta) -> None:
         self.pair, self.dice, self.life = pair, random.Random(seed), life
         self.counts = Counter(dict.fromkeys(("doubled", "lost", "misreported"), 0))
         self.context = multiprocessing.get_context("forkserver")

@@ -34,7 +34,7 @@ DELAY_MS = 40
 _numbers = itertools.count(1000)
 
 
-class Pair:
+class AlternatingRegions:
     """`leader` takes writes, and `follower` has copies; both are names of `stacks`."""
 
     def __init__(self, directory: Path, east: Stack, services: Collection[str]) -> None:
@@ -75,9 +75,9 @@ class Pair:
 
 
 @contextmanager
-def open_pair(services: Collection[str] = SERVICES) -> Iterator[Pair]:
+def open_pair(services: Collection[str] = SERVICES) -> Iterator[AlternatingRegions]:
     with tempfile.TemporaryDirectory(prefix="tiering-pair-") as place, Stack(Path(place, "stack"), services) as east:
-        yield Pair(Path(place), east, services)
+        yield AlternatingRegions(Path(place), east, services)
 
 
 def execute(stack: Stack, *statements: str) -> None:

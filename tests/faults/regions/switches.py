@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from statistics import median
 
-from tests.faults.regions.pair import Documents, Keys, Pair, Rows, Writer, open_pair
+from tests.faults.regions.pair import AlternatingRegions, Documents, Keys, Rows, Writer, open_pair
 from tests.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
 from tests.support.setups.two_regions import POLICY
@@ -20,7 +20,7 @@ from tiering.regions.failover import open_failover, switch
 WITHOUT_WRITES = (Step.FENCED, Step.DRAINED, Step.PROMOTED, Step.VERIFIED)
 
 
-def switch_once(pair: Pair) -> tuple[float, int, int]:
+def switch_once(pair: AlternatingRegions) -> tuple[float, int, int]:
     """Promote the replica region; return the write downtime in seconds, and the acknowledged and lost writes."""
     writers = [Writer(store(pair.stacks[pair.leader]), 0.05) for store in (Rows, Documents, Keys)]
     for writer in writers:

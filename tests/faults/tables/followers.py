@@ -20,7 +20,7 @@ from psycopg2 import sql
 
 from tests.faults.mover import Job
 from tests.faults.ports import GroundKind, Send
-from tests.faults.tables.grounds import WORKS, TableGround, epoch, open_ground
+from tests.faults.tables.grounds import WORKS, TableFaultTarget, epoch, open_ground
 from tests.faults.tables.journal import Key
 from tests.faults.tables.shapes import BARS
 from tests.faults.verdict import Verdict
@@ -122,10 +122,10 @@ class Followers:
 
 
 @dataclass
-class FollowedGround:
-    """A ground of bars, and whoever is around them. See `ports.Ground`."""
+class FollowedFaultTarget:
+    """A ground of bars, and whoever is around them. See `ports.FaultTarget`."""
 
-    bars: TableGround
+    bars: TableFaultTarget
     followers: Followers
 
     @property
@@ -239,13 +239,13 @@ def ask(url: str, statement: Any, *values: object) -> list[tuple[Any, ...]]:
 
 
 @contextmanager
-def open_followed(stack: Stack, directory: Path, seed: int, kills: Mapping[str, int]) -> Iterator[FollowedGround]:
+def open_followed(stack: Stack, directory: Path, seed: int, kills: Mapping[str, int]) -> Iterator[FollowedFaultTarget]:
     """Make a ground in one database, with everybody around it."""
     followers = Followers(stack, f"follower_{seed}_{secrets.token_hex(3)}")
     with open_ground(BARS, False, stack, directory, seed, kills, followers.surround) as bars:
         try:
             bars.insert([(LEAVER, epoch(day)) for day in bars.old])
-            yield FollowedGround(bars, followers)
+            yield FollowedFaultTarget(bars, followers)
         finally:
             followers.leave()
 

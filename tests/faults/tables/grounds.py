@@ -70,8 +70,8 @@ UNPREPARED_FROM = 400
 
 
 @dataclass
-class TableGround:
-    """A `ports.Ground`. `stores` are the parent's own, for looking; movers open theirs.
+class TableFaultTarget:
+    """A `ports.FaultTarget`. `stores` are the parent's own, for looking; movers open theirs.
 
     Attributes:
         young, old, ancient: the units' days: due for warm, for cold, and past retention.
@@ -106,7 +106,7 @@ class TableGround:
 
         return Inspector(self)
 
-    # -- the Ground protocol --------------------------------------------------------------------------------
+    # -- the FaultTarget protocol ---------------------------------------------------------------------------
 
     def primes(self, dice: random.Random) -> Iterator[Job]:
         earlier = NOW - self.shape.earlier
@@ -208,7 +208,7 @@ def open_ground(
     seed: int,
     kills: Mapping[str, int],
     surround: Callable[[Settings], str] = _as_owner,
-) -> Iterator[TableGround]:
+) -> Iterator[TableFaultTarget]:
     """Make fresh databases and buckets, seed the units, start the writers; stop and drop all of it at the end.
 
     `surround` may put things of others around the empty hot table; it returns the URL that the writers are to use.
@@ -238,7 +238,9 @@ def open_ground(
             [MIDNIGHT - timedelta(days=first + i) for i in range(n)]
             for first, n in zip(shape.ages, (young, old, ancient), strict=True)
         ]
-        ground = TableGround(stack, settings, policies, stores, dataset, shape, *days, Journal(), directory, expiring)
+        ground = TableFaultTarget(
+            stack, settings, policies, stores, dataset, shape, *days, Journal(), directory, expiring
+        )
         _seed(ground)
         _start_writers(ground, name, seed, writers_url)
         try:
@@ -270,7 +272,7 @@ def _drop(stack: Stack, names: list[str], bucket: str) -> None:
         stack.s3.client().delete_bucket(Bucket=bucket)
 
 
-def _seed(ground: TableGround) -> None:
+def _seed(ground: TableFaultTarget) -> None:
     install.prepare_units(ground.stores, ground.dataset, NOW)
     for day in [MIDNIGHT, *ground.young, *ground.old, *ground.ancient]:
         keys = [(f"S{writer}", epoch(day) + 60 * m) for writer in range(1, WRITERS + 1) for m in range(MINUTES)]
@@ -279,7 +281,7 @@ def _seed(ground: TableGround) -> None:
     install.prepare_units(ground.stores, ground.dataset, NOW)
 
 
-def _start_writers(ground: TableGround, name: str, seed: int, url: str) -> None:
+def _start_writers(ground: TableFaultTarget, name: str, seed: int, url: str) -> None:
     for number in range(1, WRITERS + 1):
         log = ground.directory / f"{name}.{number}.log"
         log.touch()

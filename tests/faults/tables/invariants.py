@@ -12,7 +12,7 @@ from typing import Any
 
 from psycopg2.extensions import connection as Connection
 
-from tests.faults.tables.grounds import TableGround
+from tests.faults.tables.grounds import TableFaultTarget
 from tests.faults.tables.journal import Key
 from tests.faults.verdict import Verdict
 from tiering.errors import NotFound
@@ -33,7 +33,7 @@ Rows = list[tuple[Any, ...]]
 class Inspector:
     """Inspects one ground. Caches the rows of lake objects, which are write-once."""
 
-    def __init__(self, ground: TableGround) -> None:
+    def __init__(self, ground: TableFaultTarget) -> None:
         self.ground = ground
         self.shape = ground.shape
         self._objects: dict[str, Rows] = {}

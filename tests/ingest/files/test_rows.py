@@ -14,7 +14,7 @@ from pydantic import SecretStr
 
 from tests.ingest.files.parsing import HEADER
 from tests.support.servers.older_postgres import older_postgres
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.ingest.files.api import load, load_file, prepare, target_of
 from tiering.ingest.files.plan.columns import ColumnOptions
@@ -25,7 +25,7 @@ GOOD = "A,US,1d,2024-06-19T00:00:00Z,0.12345678,1.1,0.1,1,5,9999999999999999.99,
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         yield opened
 
@@ -37,7 +37,7 @@ def write(directory: Path, text: str, name: str = "bars.csv") -> Path:
 
 
 @pytest.mark.slow
-def test_csv_numbers_keep_every_digit(world: World, tmp_path: Path) -> None:
+def test_csv_numbers_keep_every_digit(world: InstalledTable, tmp_path: Path) -> None:
     path = write(tmp_path, HEADER.upper() + GOOD + 'B,US,1d,2024-06-19,1,2,1,1.50000000,,,"fi""le"\n')
     loaded = load_file(world.stores, path, "market_bars")
     assert (loaded.rows, loaded.inserted, loaded.late) == (2, 2, 0)
@@ -60,7 +60,7 @@ def test_no_digit_is_rounded_away_on_postgresql_15(fresh_settings: Settings, tmp
             load_file(world.stores, path, "market_bars")
 
 
-def test_partition_creation_reports_progress(world: World, tmp_path: Path) -> None:
+def test_partition_creation_reports_progress(world: InstalledTable, tmp_path: Path) -> None:
     path, reported = write(tmp_path, HEADER + GOOD.replace("06-19", "01-02") + GOOD.replace("06-19", "01-03")), []
     ready = prepare(path, target_of(world.stores, "market_bars"), ColumnOptions({}), Notation())
     for _ in range(2):
@@ -69,7 +69,7 @@ def test_partition_creation_reports_progress(world: World, tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_loading_again_changes_nothing(world: World, tmp_path: Path) -> None:
+def test_loading_again_changes_nothing(world: InstalledTable, tmp_path: Path) -> None:
     path = write(tmp_path, HEADER + GOOD)
     load_file(world.stores, path, "market_bars")
     again = load_file(world.stores, path, "market_bars")
@@ -78,7 +78,7 @@ def test_loading_again_changes_nothing(world: World, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_parquet_decimals_floats_and_times_keep_their_values(world: World, tmp_path: Path) -> None:
+def test_parquet_decimals_floats_and_times_keep_their_values(world: InstalledTable, tmp_path: Path) -> None:
     count = 3
     table = pa.table(
         {
@@ -116,7 +116,9 @@ def test_parquet_decimals_floats_and_times_keep_their_values(world: World, tmp_p
         (GOOD.replace("0.12345678", "Infinity"), "line 2: open 'Infinity' is not a valid numeric"),
     ],
 )
-def test_bad_rows_are_reported_and_nothing_is_loaded(world: World, tmp_path: Path, body: str, cause: str) -> None:
+def test_bad_rows_are_reported_and_nothing_is_loaded(
+    world: InstalledTable, tmp_path: Path, body: str, cause: str
+) -> None:
     with pytest.raises(errors.SchemaMismatch, match=cause):
         load_file(world.stores, write(tmp_path, HEADER + body), "market_bars")
     assert world.rows() == []
@@ -132,12 +134,12 @@ def test_bad_rows_are_reported_and_nothing_is_loaded(world: World, tmp_path: Pat
         ("symbol,SYMBOL,market,timeframe,ts,source\n", "unknown|duplicate"),
     ],
 )
-def test_mismatched_header_is_rejected(world: World, tmp_path: Path, text: str, cause: str) -> None:
+def test_mismatched_header_is_rejected(world: InstalledTable, tmp_path: Path, text: str, cause: str) -> None:
     with pytest.raises(errors.SchemaMismatch, match=cause):
         load_file(world.stores, write(tmp_path, text), "market_bars")
 
 
-def test_missing_and_mislabelled_files_are_rejected(world: World, tmp_path: Path) -> None:
+def test_missing_and_mislabelled_files_are_rejected(world: InstalledTable, tmp_path: Path) -> None:
     with pytest.raises(errors.NotFound, match="no such file"):
         load_file(world.stores, tmp_path / "none.csv", "market_bars")
     with pytest.raises(errors.SchemaMismatch, match=r"bars\.parquet"):
@@ -150,7 +152,7 @@ def test_missing_and_mislabelled_files_are_rejected(world: World, tmp_path: Path
 
 
 @pytest.mark.slow
-def test_conflicting_row_is_refused_skipped_or_replaced(world: World, tmp_path: Path) -> None:
+def test_conflicting_row_is_refused_skipped_or_replaced(world: InstalledTable, tmp_path: Path) -> None:
     load_file(world.stores, write(tmp_path, HEADER + GOOD), "market_bars")
     other = write(tmp_path, HEADER + GOOD.replace(",5,", ",6,"))
     with pytest.raises(errors.SchemaMismatch, match="line 2: conflicts with a row in the hot tier"):
@@ -161,7 +163,7 @@ def test_conflicting_row_is_refused_skipped_or_replaced(world: World, tmp_path: 
     assert [row[8] for row in world.rows()] == [6]
 
 
-def test_new_keys_are_loaded_into_units_that_have_moved(world: World, tmp_path: Path) -> None:
+def test_new_keys_are_loaded_into_units_that_have_moved(world: InstalledTable, tmp_path: Path) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run()
@@ -173,7 +175,7 @@ def test_new_keys_are_loaded_into_units_that_have_moved(world: World, tmp_path: 
     assert len(world.rows()) == 122
 
 
-def test_naive_timestamps_use_the_given_zone(world: World, tmp_path: Path) -> None:
+def test_naive_timestamps_use_the_given_zone(world: InstalledTable, tmp_path: Path) -> None:
     path = write(tmp_path, HEADER + GOOD.replace("1d,2024-06-19T00:00:00Z", "1m,2024-06-19 09:30"))
     load_file(world.stores, path, "market_bars", zone="America/New_York")
     assert world.rows()[0][3] == datetime(2024, 6, 19, 13, 30, tzinfo=UTC)

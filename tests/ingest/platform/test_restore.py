@@ -16,7 +16,7 @@ from tests.support.commands import environment
 from tests.support.move_units import NOW, cool
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.setups.adoption import quiet
-from tests.support.setups.gateway import World
+from tests.support.setups.gateway import GatewayWithTwin
 from tests.support.setups.platform_database import LATE, PASSWORD, PlatformDatabase
 from tiering import errors
 from tiering.cli.commands import run
@@ -34,7 +34,7 @@ from tiering.stores.postgres.connection import execute
 OTHER, BARS = "tradingagentscn", "stock_daily_quotes"
 
 
-class Site(World):
+class RestorablePlatform(GatewayWithTwin):
     """A generated platform database on a standalone server, which can be lost and restored."""
 
     def fill(self) -> None:
@@ -89,7 +89,7 @@ def url(tmp_path_factory):
 
 @pytest.fixture
 def site(fresh_settings, url, tmp_path):
-    with Site(fresh_settings, url, tmp_path) as made:
+    with RestorablePlatform(fresh_settings, url, tmp_path) as made:
         made.fill()
         yield made
 

@@ -12,7 +12,7 @@ import bson
 import pytest
 
 from tests.support.seeds import choose_seed
-from tests.support.setups.document_dataset import DocumentWorld, open_documents, raw
+from tests.support.setups.document_dataset import InstalledCollection, open_documents, raw
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
@@ -28,13 +28,13 @@ STEPS = tuple(MoveStep)
 
 
 @pytest.fixture(params=["one server", "two databases"])
-def world(request: pytest.FixtureRequest) -> Iterator[DocumentWorld]:
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledCollection]:
     name = "fresh_settings" if request.param == "one server" else "fresh_two_database_settings"
     with open_documents(request.getfixturevalue(name)) as opened:
         yield opened
 
 
-def test_every_document_is_seen_once_and_unchanged_at_every_step(world: DocumentWorld) -> None:
+def test_every_document_is_seen_once_and_unchanged_at_every_step(world: InstalledCollection) -> None:
     everything = [d for days in (0, 3, 300) for d in world.news(days_ago(days), 200)]
     world.insert(everything)
     expected = raw(everything)
@@ -52,7 +52,7 @@ def test_every_document_is_seen_once_and_unchanged_at_every_step(world: Document
 
 
 @pytest.mark.slow
-def test_documents_changed_during_the_copy_stay_and_supersede_it(world: DocumentWorld) -> None:
+def test_documents_changed_during_the_copy_stay_and_supersede_it(world: InstalledCollection) -> None:
     articles = world.news(days_ago(300), 300)
     world.insert(articles)
     seed = choose_seed()
@@ -75,7 +75,7 @@ def test_documents_changed_during_the_copy_stay_and_supersede_it(world: Document
 
 
 @pytest.mark.slow
-def test_documents_deleted_during_the_copy_do_not_come_back(world: DocumentWorld) -> None:
+def test_documents_deleted_during_the_copy_do_not_come_back(world: InstalledCollection) -> None:
     articles = world.news(days_ago(300), 100)
     world.insert(articles)
     for transition, collection in ((Transition.HOT_TO_WARM, world.hot), (Transition.WARM_TO_COLD, world.warm)):
@@ -100,7 +100,7 @@ def test_documents_deleted_during_the_copy_do_not_come_back(world: DocumentWorld
 
 
 @pytest.mark.slow
-def test_late_documents_are_visible_immediately_and_merged(world: DocumentWorld) -> None:
+def test_late_documents_are_visible_immediately_and_merged(world: InstalledCollection) -> None:
     articles = world.news(days_ago(300), 100)
     world.insert(articles)
     world.run(Transition.HOT_TO_WARM)
@@ -120,7 +120,7 @@ def test_late_documents_are_visible_immediately_and_merged(world: DocumentWorld)
 
 
 @pytest.mark.slow
-def test_next_run_retires_the_source_after_a_crash(world: DocumentWorld) -> None:
+def test_next_run_retires_the_source_after_a_crash(world: InstalledCollection) -> None:
     articles = world.news(days_ago(3), 100)
     world.insert(articles)
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
@@ -139,7 +139,9 @@ def test_next_run_retires_the_source_after_a_crash(world: DocumentWorld) -> None
 
 
 @pytest.mark.slow
-def test_expired_documents_are_hidden_immediately_and_destroyed_after_the_undo_window(world: DocumentWorld) -> None:
+def test_expired_documents_are_hidden_immediately_and_destroyed_after_the_undo_window(
+    world: InstalledCollection,
+) -> None:
     old, older = world.news(days_ago(5 * 365 + 10), 50), world.news(days_ago(5 * 365 + 11), 50)
     world.insert([*old, *older])
     world.run(Transition.HOT_TO_WARM)
@@ -162,7 +164,7 @@ def test_expired_documents_are_hidden_immediately_and_destroyed_after_the_undo_w
 
 
 @pytest.mark.slow
-def test_concurrent_updates_lose_nothing(world: DocumentWorld) -> None:
+def test_concurrent_updates_lose_nothing(world: InstalledCollection) -> None:
     seed = choose_seed()
     articles = {d["_id"]: d for d in world.news(days_ago(300), 400, seed=seed)}
     world.insert(list(articles.values()))
@@ -196,7 +198,7 @@ def test_concurrent_updates_lose_nothing(world: DocumentWorld) -> None:
 
 
 @pytest.mark.slow
-def test_document_is_read_from_cold_unchanged(world: DocumentWorld) -> None:
+def test_document_is_read_from_cold_unchanged(world: InstalledCollection) -> None:
     strange = {
         "_id": bson.ObjectId(),
         "publish_time": days_ago(300),

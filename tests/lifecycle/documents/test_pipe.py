@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.support.setups.document_dataset import DocumentWorld, open_documents, raw
+from tests.support.setups.document_dataset import InstalledCollection, open_documents, raw
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -21,19 +21,19 @@ from tiering.stores.pipe import map_behind, read_ahead
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[DocumentWorld]:
+def world(fresh_settings: Settings) -> Iterator[InstalledCollection]:
     with open_documents(fresh_settings) as opened:
         yield opened
 
 
-def batches_of(world: DocumentWorld, count: int, each: int) -> list[RawBatch]:
+def batches_of(world: InstalledCollection, count: int, each: int) -> list[RawBatch]:
     articles = world.news(days_ago(300), count * each)
     world.insert(articles)
     bodies = [body for (body,) in raw(articles).values()]
     return [RawBatch.from_documents(bodies[i : i + each]) for i in range(0, len(bodies), each)]
 
 
-def sealed(world: DocumentWorld) -> MoveContext:
+def sealed(world: InstalledCollection) -> MoveContext:
     """Lease the due move as a step does, for the duration of a test."""
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
     lifecycle.run_moves(world.stores, [move_id], NOW, "test", [MoveStep.SEAL])
@@ -101,7 +101,7 @@ def test_source_error_is_raised_in_place_of_its_batch() -> None:
 
 
 @pytest.mark.slow
-def test_no_write_is_in_flight_after_an_early_exit(world: DocumentWorld) -> None:
+def test_no_write_is_in_flight_after_an_early_exit(world: InstalledCollection) -> None:
     batches = batches_of(world, 3, 200)
     work = sealed(world)
     with world.stores.ledger.lease(work.record.move_id, "test") as record:
@@ -118,7 +118,7 @@ def test_no_write_is_in_flight_after_an_early_exit(world: DocumentWorld) -> None
 
 
 @pytest.mark.slow
-def test_run_that_lost_its_lease_stops_writing(world: DocumentWorld) -> None:
+def test_run_that_lost_its_lease_stops_writing(world: InstalledCollection) -> None:
     batches = batches_of(world, 3, 50)
     work = sealed(world)
     with world.stores.ledger.lease(work.record.move_id, "another"), pytest.raises(errors.LeaseHeld):
@@ -127,7 +127,7 @@ def test_run_that_lost_its_lease_stops_writing(world: DocumentWorld) -> None:
 
 
 @pytest.mark.slow
-def test_all_batches_are_written_in_order(world: DocumentWorld) -> None:
+def test_all_batches_are_written_in_order(world: InstalledCollection) -> None:
     batches = batches_of(world, 5, 40)
     work = sealed(world)
     with world.stores.ledger.lease(work.record.move_id, "test") as record:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.setups.document_dataset import ANCHOR, DocumentWorld, open_documents, raw
+from tests.support.setups.document_dataset import ANCHOR, InstalledCollection, open_documents, raw
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -28,12 +28,12 @@ STEPS = tuple(MoveStep)
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[DocumentWorld]:
+def world(fresh_settings: Settings) -> Iterator[InstalledCollection]:
     with open_documents(fresh_settings) as opened:
         yield opened
 
 
-def unsettled(world: DocumentWorld, move_id: int) -> None:
+def unsettled(world: InstalledCollection, move_id: int) -> None:
     """Simulate a crash after a committed move's source was retired but before that was recorded."""
     with world.stores.ledger.lease(move_id, "died") as leased:
         world.stores.ledger.advance_and_commit(leased, State.COMMITTED, details=MoveDetails(has_unretired_source=True))
@@ -41,7 +41,7 @@ def unsettled(world: DocumentWorld, move_id: int) -> None:
 
 @pytest.mark.slow
 def test_retiring_an_old_merge_removes_nothing_from_its_unit_once_that_is_cold(
-    world: DocumentWorld,
+    world: InstalledCollection,
 ) -> None:
     articles = world.news(days_ago(300), 20)
     world.insert(articles)
@@ -67,7 +67,7 @@ def test_retiring_an_old_merge_removes_nothing_from_its_unit_once_that_is_cold(
 
 
 @pytest.mark.slow
-def test_merge_waits_until_the_previous_source_is_retired(world: DocumentWorld) -> None:
+def test_merge_waits_until_the_previous_source_is_retired(world: InstalledCollection) -> None:
     articles = world.news(days_ago(300), 5)
     world.insert(articles)
     world.run(Transition.HOT_TO_WARM)
@@ -84,7 +84,7 @@ def test_merge_waits_until_the_previous_source_is_retired(world: DocumentWorld) 
 
 
 @pytest.mark.slow
-def test_hot_version_wins_over_warm_and_cold_after_the_merge(world: DocumentWorld) -> None:
+def test_hot_version_wins_over_warm_and_cold_after_the_merge(world: InstalledCollection) -> None:
     articles = world.news(days_ago(300), 5)
     world.insert(articles)
     world.run(Transition.HOT_TO_WARM)
@@ -104,7 +104,7 @@ def test_hot_version_wins_over_warm_and_cold_after_the_merge(world: DocumentWorl
 
 
 @pytest.mark.slow
-def test_documents_locked_by_a_killed_run_are_not_treated_as_removed(world: DocumentWorld) -> None:
+def test_documents_locked_by_a_killed_run_are_not_treated_as_removed(world: InstalledCollection) -> None:
     articles = world.news(days_ago(300), 5)
     world.insert(articles)
     world.run(Transition.HOT_TO_WARM)
@@ -144,7 +144,7 @@ class Stalled:
 
 @pytest.mark.parametrize("transition", [Transition.MERGE, Transition.HOT_TO_WARM])
 def test_slow_run_does_not_overwrite_a_newer_version_in_another_unit(
-    world: DocumentWorld, transition: Transition
+    world: InstalledCollection, transition: Transition
 ) -> None:
     here, there = world.news(days_ago(20), 3), world.news(days_ago(19), 3)
     world.insert([*here, *there])
@@ -181,7 +181,7 @@ def test_slow_run_does_not_overwrite_a_newer_version_in_another_unit(
     assert {r.tier for r in world.stores.ledger.units("news")} == {Tier.WARM}
 
 
-def test_document_that_left_for_another_unit_does_not_block_the_first(world: DocumentWorld) -> None:
+def test_document_that_left_for_another_unit_does_not_block_the_first(world: InstalledCollection) -> None:
     here, there = world.news(days_ago(20), 3), world.news(days_ago(19), 3)
     world.insert([*here, *there])
     first, second = world.begin(Transition.HOT_TO_WARM)
@@ -198,7 +198,7 @@ def test_document_that_left_for_another_unit_does_not_block_the_first(world: Doc
 
 
 @pytest.mark.slow
-def test_document_that_moved_to_another_unit_is_visible_only_there(world: DocumentWorld) -> None:
+def test_document_that_moved_to_another_unit_is_visible_only_there(world: InstalledCollection) -> None:
     """The old version goes cold while the new one is hot. In the end both are cold, and lake readers see one."""
     first, second = world.news(days_ago(300), 40), world.news(days_ago(290), 10)
     moved, alone = first[3], world.news(days_ago(310), 1)[0]

@@ -13,7 +13,7 @@ from pymongo.database import Database
 
 from tests.support.children import GO, kill_after
 from tests.support.seeds import choose_seed
-from tests.support.setups.document_dataset import DocumentWorld, open_documents, raw
+from tests.support.setups.document_dataset import InstalledCollection, open_documents, raw
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle.fsck import fsck
@@ -37,7 +37,7 @@ def settings(fresh_two_database_settings: Settings) -> Settings:
 
 
 @pytest.fixture
-def world(settings: Settings) -> Iterator[DocumentWorld]:
+def world(settings: Settings) -> Iterator[InstalledCollection]:
     with open_documents(settings) as opened:
         for age in (OLD, OLDER):
             opened.insert(opened.news(days_ago(age), 60))
@@ -47,26 +47,26 @@ def world(settings: Settings) -> Iterator[DocumentWorld]:
         yield opened
 
 
-def bring(world: DocumentWorld, keep: Span = WEEK) -> list[rehydrate.RehydrationResult]:
+def bring(world: InstalledCollection, keep: Span = WEEK) -> list[rehydrate.RehydrationResult]:
     return rehydrate.rehydrate(world.stores, world.dataset, days_ago(OLDER), days_ago(OLD - 1), NOW, keep, "test")
 
 
-def server(world: DocumentWorld) -> Database[dict[str, Any]]:
+def server(world: InstalledCollection) -> Database[dict[str, Any]]:
     return world.warm.database
 
 
-def there(world: DocumentWorld) -> dict[str, int]:
+def there(world: InstalledCollection) -> dict[str, int]:
     """Count the documents in each collection that is visible to readers, by name."""
     names = [name for name in server(world).list_collection_names() if "rehydrated_" in name]
     return {name: server(world)[name].count_documents({}) for name in names}
 
 
-def recorded(world: DocumentWorld) -> set[str]:
+def recorded(world: InstalledCollection) -> set[str]:
     with world.stores.warm.transaction("list", "copies", read_only=True) as connection:
         return {copy.location for copy in list_copies(connection, "news")}
 
 
-def test_rehydrated_documents_are_unchanged_and_not_duplicated(world: DocumentWorld) -> None:
+def test_rehydrated_documents_are_unchanged_and_not_duplicated(world: InstalledCollection) -> None:
     seen = world.seen()
     assert [brought.state for brought in bring(world)] == ["copied", "copied"]
     assert set(there(world).values()) == {60}
@@ -81,7 +81,7 @@ def test_rehydrated_documents_are_unchanged_and_not_duplicated(world: DocumentWo
     assert fsck(world.stores, NOW, deep=True).findings == ()
 
 
-def test_expired_read_copies_are_dropped(world: DocumentWorld) -> None:
+def test_expired_read_copies_are_dropped(world: InstalledCollection) -> None:
     bring(world)
     sweep(world.stores, NOW + timedelta(days=6), "test")
     assert set(there(world).values()) == {60}
@@ -90,7 +90,7 @@ def test_expired_read_copies_are_dropped(world: DocumentWorld) -> None:
     assert recorded(world) == set()
 
 
-def test_manually_dropped_read_copy_is_recreated(world: DocumentWorld) -> None:
+def test_manually_dropped_read_copy_is_recreated(world: InstalledCollection) -> None:
     bring(world)
     lost = sorted(recorded(world))[0]
     server(world)[lost].drop()
@@ -98,7 +98,7 @@ def test_manually_dropped_read_copy_is_recreated(world: DocumentWorld) -> None:
     assert set(there(world).values()) == {60}
 
 
-def test_read_copy_is_dropped_when_its_unit_changes(world: DocumentWorld) -> None:
+def test_read_copy_is_dropped_when_its_unit_changes(world: InstalledCollection) -> None:
     bring(world)
     late = world.news(days_ago(OLD), 5, seed=9, first=1000)
     world.insert(late)
@@ -109,7 +109,7 @@ def test_read_copy_is_dropped_when_its_unit_changes(world: DocumentWorld) -> Non
     assert raw(late).items() <= world.seen().items()
 
 
-def test_damaged_object_leaves_no_read_copy(world: DocumentWorld) -> None:
+def test_damaged_object_leaves_no_read_copy(world: InstalledCollection) -> None:
     [record, _] = world.stores.ledger.units("news")
     client, key = world.stores.objects._client, world.stores.key(record.location)
     body = bytearray(client.get_object(Bucket=world.stores.lake_bucket, Key=key)["Body"].read())
@@ -120,7 +120,7 @@ def test_damaged_object_leaves_no_read_copy(world: DocumentWorld) -> None:
     assert {name for name in there(world) if name.startswith("rehydrated_")} == set()
 
 
-def test_kill_never_exposes_a_partial_read_copy(settings: Settings, world: DocumentWorld) -> None:
+def test_kill_never_exposes_a_partial_read_copy(settings: Settings, world: InstalledCollection) -> None:
     before = world.seen()
     seed = choose_seed()
     dice = random.Random(seed)

@@ -20,7 +20,7 @@ from pymongo.collection import Collection
 from tests.query.predicates import canonical
 from tests.support.bson_torture import KEPT, RAW_ONLY, STORED, document, element, int32, int64, string, torture
 from tests.support.seeds import choose_seed
-from tests.support.setups.document_dataset import ANCHOR, DocumentWorld, open_documents
+from tests.support.setups.document_dataset import ANCHOR, InstalledCollection, open_documents
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import days_ago
 from tiering.lifecycle.documents.collections import raw_of
@@ -42,7 +42,7 @@ AT_MS = int(days_ago(300).timestamp() * 1000)
 
 
 @pytest.fixture(params=["one server", "two databases"])
-def opened(request: pytest.FixtureRequest) -> Iterator[tuple[DocumentWorld, Settings]]:
+def opened(request: pytest.FixtureRequest) -> Iterator[tuple[InstalledCollection, Settings]]:
     settings = request.getfixturevalue(
         "fresh_settings" if request.param == "one server" else "fresh_two_database_settings"
     )
@@ -73,19 +73,21 @@ def held(collection: Collection[Any]) -> list[bytes]:
     return sorted(bytes(body.raw) for body in found)
 
 
-def seen(world: DocumentWorld) -> list[bytes]:
+def seen(world: InstalledCollection) -> list[bytes]:
     rows = query(world.stores, f"SELECT _raw, _md5 FROM news WHERE _id <> '{ANCHOR}'").to_pylist()
     assert [row["_md5"] for row in rows] == [hashlib.md5(row["_raw"]).hexdigest() for row in rows]
     return sorted(row["_raw"] for row in rows)
 
 
-def insert(world: DocumentWorld, bodies: list[bytes]) -> None:
+def insert(world: InstalledCollection, bodies: list[bytes]) -> None:
     options = bson.CodecOptions(document_class=RawBSONDocument)
     world.hot.with_options(codec_options=options).insert_many([RawBSONDocument(body, options) for body in bodies])
 
 
 @pytest.mark.slow
-def test_long_documents_are_deduplicated_in_less_memory_than_their_size(opened: tuple[DocumentWorld, Settings]) -> None:
+def test_long_documents_are_deduplicated_in_less_memory_than_their_size(
+    opened: tuple[InstalledCollection, Settings],
+) -> None:
     world, _ = opened
     world.insert([{"_id": f"long {n}", "publish_time": days_ago(3), "text": str(n) * 4_000_000} for n in range(30)])
     asked = "SELECT count(DISTINCT _md5) AS n FROM news WHERE _id LIKE 'long %'"
@@ -93,7 +95,7 @@ def test_long_documents_are_deduplicated_in_less_memory_than_their_size(opened: 
     world.hot.delete_many({"_id": {"$regex": "^long"}})
 
 
-def test_torture_values_come_back_from_every_tier_byte_for_byte(opened: tuple[DocumentWorld, Settings]) -> None:
+def test_torture_values_come_back_from_every_tier_byte_for_byte(opened: tuple[InstalledCollection, Settings]) -> None:
     world, settings = opened
     seed = choose_seed()
     bodies = tortured(seed)
@@ -118,7 +120,7 @@ def test_torture_values_come_back_from_every_tier_byte_for_byte(opened: tuple[Do
     others_read_the_same(world, settings, kept + late)
 
 
-def others_read_the_same(world: DocumentWorld, settings: Settings, bodies: list[bytes]) -> None:
+def others_read_the_same(world: InstalledCollection, settings: Settings, bodies: list[bytes]) -> None:
     """Read the lake with DuckDB and PyIceberg: both the raw documents and the typed columns."""
     rows, _ = typed(RawBatch.from_documents(bodies), world.dataset)
     names = [name for name in rows.schema.names if name != "_raw"]
@@ -148,7 +150,9 @@ def bits(table: pa.Table, names: list[str]) -> Counter[tuple[Any, ...]]:
 
 
 @pytest.mark.slow
-def test_values_that_mongod_rejects_survive_a_lake_file(opened: tuple[DocumentWorld, Settings], tmp_path: Path) -> None:
+def test_values_that_mongod_rejects_survive_a_lake_file(
+    opened: tuple[InstalledCollection, Settings], tmp_path: Path
+) -> None:
     world, _ = opened
     bodies = torture(KEPT | RAW_ONLY, AT_MS)
     rows, untyped = typed(RawBatch.from_bytes(b"".join(bodies)), world.dataset)
@@ -164,7 +168,7 @@ def test_values_that_mongod_rejects_survive_a_lake_file(opened: tuple[DocumentWo
 
 
 @pytest.mark.slow
-def test_every_reader_finds_text_that_contains_nul(opened: tuple[DocumentWorld, Settings]) -> None:
+def test_every_reader_finds_text_that_contains_nul(opened: tuple[InstalledCollection, Settings]) -> None:
     world, settings = opened
     insert(world, tortured(1))
     for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):

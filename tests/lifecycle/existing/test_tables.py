@@ -9,7 +9,7 @@ import pytest
 from pymongo import MongoClient
 
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import Shop
+from tests.support.setups.shop import OrdersInstallation
 from tiering import errors
 from tiering.stores.postgres import locks
 
@@ -28,7 +28,7 @@ JANUARY = """SELECT relacl::text, ARRAY(SELECT split_part(pg_get_indexdef(indexr
              FROM pg_class c WHERE relname = 'P2025-01'"""
 
 
-class Owner(Shop):
+class PartitionedInstallation(OrdersInstallation):
     """Has 800 views from December to February, of which December's have no partition, and one recent view."""
 
     def set_policy(self, entry=None):
@@ -74,7 +74,7 @@ class Owner(Shop):
 
 @pytest.fixture
 def owner(fresh_settings, tmp_path):
-    return Owner.configured(fresh_settings, tmp_path)
+    return PartitionedInstallation.configured(fresh_settings, tmp_path)
 
 
 @pytest.mark.parametrize("kind", [kind if kind == "bigint" else pytest.param(kind, marks=slow) for kind in TIMES])

@@ -8,7 +8,7 @@ import pytest
 
 from tests.lifecycle.rows.failures import interrupt
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import FAMILY, Shop
+from tests.support.setups.shop import FAMILY, OrdersInstallation
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import Budgets, open_access
@@ -82,7 +82,7 @@ def test_a_load_finds_rows_by_the_tables_key_and_fsck_names_a_reused_one(shop):
 
 
 def test_the_client_reads_and_corrects_a_cold_row_by_its_key(fresh_settings, redis_url, tmp_path):
-    shop = Shop.open(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path)
+    shop = OrdersInstallation.open(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path)
     shop.move("events", "hot-to-warm", "warm-to-cold")
     row = {"id": 6, "n": 6, "at": datetime(2025, 1, 1, 1, tzinfo=UTC)}
 
@@ -105,7 +105,7 @@ def test_the_client_reads_and_corrects_a_cold_row_by_its_key(fresh_settings, red
 
 def test_batches_wait_for_a_replica_that_lags(stack_directory, tmp_path, caplog):
     with Stack(stack_directory / "lagging", services={"postgres", "s3"}) as stack, ThreadPoolExecutor(1) as pool:
-        shop = Shop.open(stack.settings(), tmp_path)
+        shop = OrdersInstallation.open(stack.settings(), tmp_path)
         shop.add_key("events", "replica_lag_seconds: 0.5")
         stack.set_replicas(1)
         [replica] = stack.replicas.wanted()

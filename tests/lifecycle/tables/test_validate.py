@@ -11,7 +11,7 @@ from psycopg2.extensions import connection as Connection
 from psycopg2.extras import execute_values
 
 from tests.support.builders import bars, dataset, unit
-from tests.support.setups.table_dataset import World, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
@@ -142,7 +142,7 @@ def test_precheck_of_each_numeric_type(
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[World]:
+def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         opened.insert_day(days_ago(900))
         opened.insert_day(days_ago(0))
@@ -150,13 +150,13 @@ def world(fresh_settings: Settings) -> Iterator[World]:
         yield opened
 
 
-def seal(world: World) -> int:
+def seal(world: InstalledTable) -> int:
     (move_id,) = world.begin(Transition.WARM_TO_COLD)
     lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.SEAL])
     return move_id
 
 
-def spoil(world: World, change: str) -> None:
+def spoil(world: InstalledTable, change: str) -> None:
     """Change a bar of the warm unit, bypassing its write fence."""
     (unit_record,) = world.stores.ledger.units(world.dataset.name)
     with world.stores.warm.transaction("spoil", unit_record.location) as connection:
@@ -164,11 +164,11 @@ def spoil(world: World, change: str) -> None:
         assert execute(connection, f"UPDATE {unit_record.location} SET {change} WHERE symbol = 'S1' AND volume = 300")
 
 
-def stored(world: World) -> list[str]:
+def stored(world: InstalledTable) -> list[str]:
     return [stat.key for stat in world.stores.objects.list("lake/market_bars/") if stat.key.endswith(".parquet")]
 
 
-def test_check_step_writes_the_object_that_is_committed(world: World) -> None:
+def test_check_step_writes_the_object_that_is_committed(world: InstalledTable) -> None:
     rows, move_id = world.rows(), seal(world)
     (checked,) = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.CHECK])
     record, report = checked.record, checked.report
@@ -187,7 +187,7 @@ def test_check_step_writes_the_object_that_is_committed(world: World) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["low = high + 1", "low = -low"])
-def test_bad_unit_is_not_uploaded_until_it_is_forced(world: World, change: str) -> None:
+def test_bad_unit_is_not_uploaded_until_it_is_forced(world: InstalledTable, change: str) -> None:
     spoil(world, change)
     rows, move_id = world.rows(), seal(world)
     (checked,) = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.CHECK])
@@ -212,7 +212,7 @@ def test_bad_unit_is_not_uploaded_until_it_is_forced(world: World, change: str) 
         ("source = 'tesu'", "market"),
     ],
 )
-def test_source_change_after_the_check_fails_verification(world: World, change: str, named: str) -> None:
+def test_source_change_after_the_check_fails_verification(world: InstalledTable, change: str, named: str) -> None:
     move_id = seal(world)
     lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.CHECK])
     lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.COPY])
@@ -222,7 +222,7 @@ def test_source_change_after_the_check_fails_verification(world: World, change: 
 
 
 @pytest.mark.slow
-def test_move_checked_without_a_copy_is_resumed(world: World) -> None:
+def test_move_checked_without_a_copy_is_resumed(world: InstalledTable) -> None:
     """Earlier versions, whose check step made no copy, left moves in this state."""
     rows, move_id = world.rows(), seal(world)
     with world.stores.warm.transaction("note", "a check") as connection:

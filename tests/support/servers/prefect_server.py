@@ -20,7 +20,7 @@ from tiering.embedded.processes import ServerCommand, inherited_environment, spa
 
 
 @dataclass(frozen=True)
-class Server:
+class RunningPrefectServer:
     """A running server: its process, and the variables that a process needs to be its client."""
 
     pid: int
@@ -28,7 +28,7 @@ class Server:
 
 
 @contextlib.contextmanager
-def serve(stack: Stack, database: str = "prefect", **settings: str) -> Iterator[Server]:
+def serve(stack: Stack, database: str = "prefect", **settings: str) -> Iterator[RunningPrefectServer]:
     """Start a server on an existing database, with further Prefect settings, and stop it at the end."""
     port = choose_port(set())
     home = stack.directory / "prefect-test"
@@ -41,7 +41,7 @@ def serve(stack: Stack, database: str = "prefect", **settings: str) -> Iterator[
     process = spawn(ServerCommand("prefect-server", arguments, log, inherited_environment() | client | server))
     try:
         wait_ready("prefect-server", process, log, lambda: _is_healthy(port))
-        yield Server(process.pid, client)
+        yield RunningPrefectServer(process.pid, client)
     finally:
         # Flush this process's queued events before the server stops, or they are retried for a minute at exit.
         APILogWorker.drain_all(timeout=10)

@@ -19,7 +19,7 @@ VOLATILE = ("estimated_run_time", "estimated_start_time_delta")
 
 
 @dataclass
-class Shared:
+class SharedPrefectServer:
     """The server, the variables of its clients, and the paths of the other project's objects."""
 
     api: PrefectServer

@@ -17,7 +17,7 @@ from pydantic import SecretStr
 from redis import Redis
 from redis.exceptions import RedisError
 
-from tests.support.setups.table_dataset import POLICIES, World, open_world
+from tests.support.setups.table_dataset import POLICIES, InstalledTable, open_world
 from tests.support.wait import eventually, finish, wait_until
 from tiering.access import Access, Budgets, open_access
 from tiering.embedded.binaries import find_redis_server
@@ -31,7 +31,7 @@ TODAY = datetime.now(UTC).replace(minute=0, second=0, microsecond=0)
 
 
 @contextmanager
-def installed(settings: Settings, journal: Path, redis: SecretStr | None) -> Iterator[tuple[World, Settings]]:
+def installed(settings: Settings, journal: Path, redis: SecretStr | None) -> Iterator[tuple[InstalledTable, Settings]]:
     """Install the tables; return the settings with a cache and a journal."""
     with open_world(settings) as world:
         yield world, settings.model_copy(update={"redis_url": redis, "journal_dir": journal, "policies": POLICIES})

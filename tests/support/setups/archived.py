@@ -24,7 +24,7 @@ COMMAND = [sys.executable, "-c", "import sys; from tiering.cli.commands import r
 ARCHIVED = "SELECT 1 FROM pg_stat_replication WHERE application_name = 'tiering' AND flush_lsn >= %s"
 
 
-class Archived(Installation):
+class ArchivedInstallation(Installation):
     """Its PostgreSQL has a table `entries`. The numbers in it show which state a restore has reached."""
 
     def __init__(self, stack):
@@ -116,7 +116,7 @@ def archived(*services):
     directory.chmod(0o711)  # under root, PostgreSQL runs as the user nobody
     try:
         with Stack(directory / ".stack", {"postgres", "s3", *services}) as stack:
-            yield Archived(stack)
+            yield ArchivedInstallation(stack)
     finally:
         shutil.rmtree(directory)
 

@@ -30,7 +30,7 @@ POLICIES = Path(__file__).parents[3] / "deployments" / "policies.yaml"
 
 
 @dataclass
-class DocumentWorld:
+class InstalledCollection:
     """The stores, the dataset, and the application's own clients for its collections."""
 
     stores: Stores
@@ -88,7 +88,7 @@ def raw(documents: Sequence[dict[str, Any]]) -> dict[bytes, list[bytes]]:
 
 
 @contextmanager
-def open_documents(settings: Settings, name: str = "news", **changed: Any) -> Iterator[DocumentWorld]:
+def open_documents(settings: Settings, name: str = "news", **changed: Any) -> Iterator[InstalledCollection]:
     """Open the stores and install one documents dataset. A second process can open the same one."""
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     dataset = policies.dataset(name)
@@ -107,7 +107,7 @@ def open_documents(settings: Settings, name: str = "news", **changed: Any) -> It
         try:
             hot, warm = (client.get_default_database() for client in clients)
             hot[name].replace_one({"_id": ANCHOR}, {dataset.time_column: NOW}, upsert=True)  # a child opens it again
-            yield DocumentWorld(stores, dataset, hot[name], warm[f"warm_{name}"])
+            yield InstalledCollection(stores, dataset, hot[name], warm[f"warm_{name}"])
         finally:
             for client in clients:
                 client.close()

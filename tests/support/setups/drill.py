@@ -14,7 +14,7 @@ from pathlib import Path
 
 from pydantic import SecretStr
 
-from tests.support.setups.table_dataset import World
+from tests.support.setups.table_dataset import InstalledTable
 from tests.support.wait import wait_until
 from tiering.backup import api as cli_backup_kit
 from tiering.backup.catalogue import Catalogue
@@ -45,7 +45,7 @@ SMALL = seed.SeedScale(symbols=3, days=2, seed=7)
 
 
 @dataclass
-class DrillWorld:
+class DrillPlatform:
     """Everything that a drill's test needs of the primary, and how to open the kit without it."""
 
     stack: Stack
@@ -90,7 +90,7 @@ class DrillWorld:
 
 
 @contextmanager
-def open_drill_world(stack: Stack, scale: seed.SeedScale = SMALL) -> Iterator[DrillWorld]:
+def open_drill_world(stack: Stack, scale: seed.SeedScale = SMALL) -> Iterator[DrillPlatform]:
     """Install and seed, and run the heartbeat writer and the archivers until exit."""
     files = stack.directory / "application"
     _write_files(files)
@@ -102,7 +102,7 @@ def open_drill_world(stack: Stack, scale: seed.SeedScale = SMALL) -> Iterator[Dr
         stores = open_until_end.enter_context(open_stores(settings, policies))
         _fill(stores, scale)
         heart = open_until_end.enter_context(HeartbeatWriter(ledgers_of(stores), new_chain=True))
-        world = DrillWorld(stack, settings, stores, heart, recovery, Catalogue(vault_of(recovery)))
+        world = DrillPlatform(stack, settings, stores, heart, recovery, Catalogue(vault_of(recovery)))
         open_until_end.enter_context(_archiving(world))
         world.describe()
         world.back_up()
@@ -131,7 +131,7 @@ def _archive_a_day(stores: Stores, now: datetime) -> None:
     """Move one old day of bars to the lake, so that there is an archive to lose."""
     dataset = stores.policies.dataset("market_bars")
     assert dataset is not None
-    world = World(stores, dataset, now)
+    world = InstalledTable(stores, dataset, now)
     world.insert_day(now.replace(hour=0, minute=0, second=0, microsecond=0) - timedelta(days=2200))
     world.run(Transition.HOT_TO_WARM)
     assert world.run(Transition.WARM_TO_COLD)
@@ -146,7 +146,7 @@ def _write_files(directory: Path) -> None:
 
 
 @contextmanager
-def _archiving(world: DrillWorld) -> Iterator[None]:
+def _archiving(world: DrillPlatform) -> Iterator[None]:
     """Archive the WAL and the oplog."""
     stop = threading.Event()
     assert world.settings.hot_mongo_url is not None

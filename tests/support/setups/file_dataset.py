@@ -29,7 +29,7 @@ datasets:
 
 
 @dataclass(frozen=True)
-class Files:
+class InstalledFiles:
     """The stores and one files dataset whose objects were created today. `after` simulates a later time."""
 
     stores: Stores

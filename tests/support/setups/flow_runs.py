@@ -19,7 +19,7 @@ from prefect.flow_runs import resume_flow_run
 from psycopg2 import sql
 from pydantic import SecretStr
 
-from tests.support.setups.table_dataset import NOW, World
+from tests.support.setups.table_dataset import NOW, InstalledTable
 from tests.support.wait import wait_until
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch
@@ -132,7 +132,7 @@ def failed_tasks(ended: State[Any], count: int) -> list[str]:
     return sorted(re.sub("-[0-9a-f]{3}$", "", name) for name, one in runs.items() if one["state_type"] == "FAILED")
 
 
-def states(world: World) -> list[tuple[str, str, str]]:
+def states(world: InstalledTable) -> list[tuple[str, str, str]]:
     """List (unit's day, transition, state) of every move, in order."""
     return [
         (f"{begin:%Y-%m-%d}", transition, state)
@@ -142,13 +142,13 @@ def states(world: World) -> list[tuple[str, str, str]]:
     ]
 
 
-def ask(world: World, statement: str) -> list[tuple[Any, ...]]:
+def ask(world: InstalledTable, statement: str) -> list[tuple[Any, ...]]:
     """Query the warm database."""
     with world.stores.warm.transaction("ask", "the ledger") as connection:
         return fetch(connection, statement)
 
 
-def refuse_unit(world: World, begin: datetime, sqlstate: str, times: int | None = None) -> None:
+def refuse_unit(world: InstalledTable, begin: datetime, sqlstate: str, times: int | None = None) -> None:
     """Make the server itself refuse to record the unit's new place: with an error, the first `times` times or always.
 
     A sequence counts, because it is not rolled back with the refused transaction.

@@ -30,7 +30,7 @@ from tiering.stores.opening import open_stores
 
 POLICIES = Path(__file__).parents[3] / "deployments" / "policies.yaml"
 NOW = datetime(2025, 1, 1, tzinfo=UTC)
-"""The time of every trim. It is in the past, so recalled documents count as used until `World.trim` ages them."""
+"""The time of every trim. It is in the past, so recalled documents count as used until `trim` ages them."""
 APP, TWIN, STATE = "tradingagents", "twin", "tiering_gateway"
 BARS, NEWS, POSTS, REPORTS = "stock_daily_quotes", "stock_news", "social_media_messages", "analysis_reports"
 FAIL_POINTS = "--setParameter=enableTestCommands=1"
@@ -69,7 +69,7 @@ def _close(client: MongoClient[Any]) -> None:
         client.close()
 
 
-class World(ExitStack):
+class GatewayWithTwin(ExitStack):
     """`through` is the database by way of the gateway, `direct` the same without it, and `twin` is never trimmed."""
 
     def __init__(self, settings: Settings, url: SecretStr, directory: Path) -> None:

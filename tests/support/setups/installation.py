@@ -27,7 +27,7 @@ def days_ago(days):
 
 
 @dataclass(frozen=True)
-class Ran:
+class CommandResult:
     """What a command returned and printed."""
 
     code: int
@@ -80,7 +80,7 @@ class Installation:
         out, err = io.StringIO(), io.StringIO()
         with self.entered(), redirect_stdout(out), redirect_stderr(err):
             code = run(words)
-        return Ran(code, out.getvalue(), err.getvalue())
+        return CommandResult(code, out.getvalue(), err.getvalue())
 
     @contextmanager
     def entered(self):

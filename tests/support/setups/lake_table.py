@@ -35,7 +35,7 @@ BEGIN = datetime(2024, 1, 5, tzinfo=UTC)
 
 
 @dataclass(frozen=True)
-class Bench:
+class LakeWithTable:
     """A lake with one empty table, and helpers for tests."""
 
     lake: IcebergLake
@@ -86,12 +86,12 @@ def open_lake(settings: Settings) -> IcebergLake:
 
 
 @pytest.fixture
-def bench(fresh_settings: Settings) -> Iterator[Bench]:
+def bench(fresh_settings: Settings) -> Iterator[LakeWithTable]:
     keys = fresh_settings.s3_access_key, fresh_settings.s3_secret_key
     objects = S3Objects(fresh_settings.s3_url, fresh_settings.lake_bucket, *keys, fresh_settings.s3_region)
     lake = open_lake(fresh_settings)
     lake.ensure_table("bars", BARS, DAY, "ts")
-    yield Bench(lake, objects, fresh_settings)
+    yield LakeWithTable(lake, objects, fresh_settings)
     lake.close()
 
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from tests.support.setups.table_dataset import NOW, POLICIES, World, days_ago
+from tests.support.setups.table_dataset import NOW, POLICIES, InstalledTable, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.model import Dataset, Span
@@ -38,15 +38,15 @@ CREATE TABLE IF NOT EXISTS hot.positions (
 
 
 @dataclass(frozen=True)
-class People:
+class PersonalDatasets:
     """Stores with two datasets of personal data and a state table."""
 
     stores: Stores
     activity: Dataset
     audit_log: Dataset
 
-    def world(self, dataset: Dataset) -> World:
-        return World(self.stores, dataset)
+    def world(self, dataset: Dataset) -> InstalledTable:
+        return InstalledTable(self.stores, dataset)
 
     def insert(self, day: datetime, users: int = 50, each: int = 2, dataset: str = "user_activity") -> int:
         """Insert a day's rows for `users` users, including the person and the neighbour."""
@@ -92,7 +92,7 @@ class People:
 
 
 @contextmanager
-def open_people(settings: Settings, *, lock: bool = False, compress: bool = True) -> Iterator[People]:
+def open_people(settings: Settings, *, lock: bool = False, compress: bool = True) -> Iterator[PersonalDatasets]:
     """Open stores on empty databases, with tiering enabled for the datasets of personal data."""
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     changed = []
@@ -107,13 +107,13 @@ def open_people(settings: Settings, *, lock: bool = False, compress: bool = True
         with stores.hot.transaction("create", "tables") as connection:
             for script in (ACTIVITY, AUDIT_LOG, STATE):
                 execute(connection, script)
-        people = People(stores, *(lifecycle.dataset_named(stores, n) for n in ("user_activity", "audit_log")))
+        people = PersonalDatasets(stores, *(lifecycle.dataset_named(stores, n) for n in ("user_activity", "audit_log")))
         for dataset in (people.activity, people.audit_log):
             install.install_dataset(stores, dataset)
         yield people
 
 
-def fill(people: People, users: int = 50) -> None:
+def fill(people: PersonalDatasets, users: int = 50) -> None:
     """Put rows everywhere: hot, late, warm, compressed, cold, merged, staging and trash, and a state table."""
     for days in (0, 3, 40, 41, 300, 301, 800, 801, 802):
         people.insert(days_ago(days), users)

@@ -50,7 +50,7 @@ class Entry:
 
 
 @dataclass
-class PgWorld:
+class ArchivedPostgres:
     """One server, one vault."""
 
     stack: Stack
@@ -161,10 +161,10 @@ class PgWorld:
 
 
 @contextmanager
-def open_world(directory: Path, objects: ObjectStore) -> Iterator[PgWorld]:
+def open_world(directory: Path, objects: ObjectStore) -> Iterator[ArchivedPostgres]:
     """Start a dedicated server with an empty journal."""
     with Stack(directory / "stack", services={"postgres"}) as stack:
-        world = PgWorld(stack, Catalogue(Vault(objects, Keyring(KEY))), LocalScratchPostgres(MEMORY))
+        world = ArchivedPostgres(stack, Catalogue(Vault(objects, Keyring(KEY))), LocalScratchPostgres(MEMORY))
         # No other process may commit between two of the test's transactions.
         world.execute("ALTER SYSTEM SET autovacuum = off")
         world.execute("SELECT pg_reload_conf()")

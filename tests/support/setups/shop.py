@@ -52,7 +52,7 @@ def write_suite(file, column):
     file.write_text(json.dumps({"name": file.stem, "expectations": [expectation]}))
 
 
-class Shop(Installation):
+class OrdersInstallation(Installation):
     @classmethod
     def open(cls, settings, directory):
         shop = cls.configured(settings, directory)

@@ -28,7 +28,7 @@ POLICIES = Path(__file__).parents[3] / "deployments" / "policies.yaml"
 
 
 @dataclass(frozen=True)
-class World:
+class InstalledTable:
     """The stores, one dataset and a fixed `now`."""
 
     stores: Stores
@@ -90,13 +90,13 @@ def own_policies() -> Policies:
 
 
 @contextmanager
-def open_world(settings: Settings, dataset: str = "market_bars") -> Iterator[World]:
+def open_world(settings: Settings, dataset: str = "market_bars") -> Iterator[InstalledTable]:
     """Open stores on empty databases and install one dataset."""
     with open_stores(settings, own_policies()) as stores:
         install.install_tables(stores)
         found = lifecycle.dataset_named(stores, dataset)
         install.install_dataset(stores, found)
-        yield World(stores, found)
+        yield InstalledTable(stores, found)
 
 
 def days_ago(days: int) -> datetime:

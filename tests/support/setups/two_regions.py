@@ -30,7 +30,7 @@ STORES = ("postgresql/main", "mongodb/main", "redis/main")
 
 
 @dataclass
-class World:
+class TwoRegions:
     """Two regions and a witness, with a heartbeat writer in the first."""
 
     east: Stack
@@ -46,7 +46,7 @@ class World:
 
 
 @contextmanager
-def open_regions() -> Iterator[World]:
+def open_regions() -> Iterator[TwoRegions]:
     """Start the regions, and stop them on exit."""
     directory = Path(tempfile.mkdtemp(prefix="tiering-regions-"))
     try:
@@ -62,6 +62,6 @@ def open_regions() -> Iterator[World]:
             settings = load_settings(env)
             policies = parse_policies(RULES, "p.yaml")
             with open_stores(settings, policies) as stores, HeartbeatWriter(ledgers_of(stores)):
-                yield World(east, RegionStack(east, WEST), settings, env)
+                yield TwoRegions(east, RegionStack(east, WEST), settings, env)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
