@@ -16,7 +16,8 @@ from tiering.model import Dataset
 from tiering.originals.plan import DELETED, Original, VersionReference, digest_of
 from tiering.policy.spans import EPOCH
 from tiering.query.api import stored_view
-from tiering.query.engine import BoundFilter, DatasetScan, literal, quoted
+from tiering.query.engine import BoundFilter, literal, quoted
+from tiering.query.kinds import TableScan
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
@@ -107,7 +108,7 @@ def _select(
 ) -> Iterator[tuple[Any, ...]]:
     """Select rows within bounds. `among` is an expression and the values that it may have, if there are any."""
     columns = tuple(c for c in read_layout(stores, dataset).live if c.name != "document" or c.name in listed)
-    scan = DatasetScan(dataset, columns, tuple(bounds), wants_exact=False, now=now)
+    scan = TableScan(dataset, columns, tuple(bounds), wants_exact=False, now=now)
     # Literals, because binding thousands of parameters takes longer than the query.
     tests = [
         f"{quoted(b.column)} {'IN' if b.operator == '=' else b.operator} ({','.join(map(literal, map(str, b.values)))})"

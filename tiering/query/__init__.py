@@ -2,5 +2,5 @@
 
 Start with api.py. plan/syntax.py finds the filters to push down, tables.py and documents.py fetch the rows, and
 engine.py combines them in DuckDB. statement.py runs the SELECT with PostgreSQL's meaning of the types, and export/
-writes the result to a file.
+writes the result to a file. kinds.py has what differs between tables and documents.
 """

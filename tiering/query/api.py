@@ -15,10 +15,9 @@ A query can read only the datasets (`duck.lock`), and writes nothing but DuckDB'
 
 from __future__ import annotations
 
-import json
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -30,18 +29,15 @@ from tiering import errors
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.schema.columns import read_layout
-from tiering.model import Column, Form, Kind
+from tiering.model import Column, Form
 from tiering.model.table_time import epoch_number, is_epoch
-from tiering.query import tables
 from tiering.query.damage import explain_failure
 from tiering.query.engine import BoundFilter, DatasetScan, Progress, opened
-from tiering.query.plan.syntax import find_needs, require_data_only, require_select
-from tiering.query.replicas import with_replica
+from tiering.query.kinds import scan_class_of
+from tiering.query.plan.syntax import Node, find_needs, require_data_only, require_select
 from tiering.query.scans import plan_scan
 from tiering.query.statement import prepare, run
 from tiering.query.stores import duck
-from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, document_columns
 from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
@@ -184,61 +180,33 @@ def _naming_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
         raise
 
 
-def _columns_of(stores: Stores, select: Mapping[str, Any]) -> dict[str, tuple[Column, ...]]:
-    """Return the columns of each dataset in the query. A document's raw bytes and hash are included only if named."""
+def _columns_of(stores: Stores, select: Node) -> dict[str, tuple[Column, ...]]:
+    """Return the columns of each dataset in the query."""
     candidates = {d.name: [d.time_column] for d in stores.policies.datasets if d.is_tiered and d.form is not Form.FILES}
     columns = {}
-    for name in [need.dataset for need in find_needs(dict(select), candidates)]:
+    for name in [need.dataset for need in find_needs(select, candidates)]:
         dataset = stores.policies.dataset(name)
         assert dataset is not None, "a candidate"
         require_definition(stores, dataset)
-        if dataset.form is Form.DOCUMENTS:
-            named = json.dumps(select)
-            columns[name] = tuple(
-                c for c in document_columns(dataset) if c.name != RAW_COLUMN or f'"{c.name}"' in named
-            )
-            if f'"{MD5_COLUMN}"' in named:
-                columns[name] += (Column(MD5_COLUMN, "text", Kind.TEXT),)
-        else:
-            columns[name] = read_layout(stores, dataset).live
+        columns[name] = scan_class_of(dataset).read_columns(stores, dataset, select)
     return columns
 
 
 def _fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress, may_use_replica: bool) -> None:
     """Make a dataset's rows available as a view, and count the access."""
     marks.require_readable(stores, scan.dataset, scan.begin)
-    try_replica = may_use_replica and scan.dataset.form is not Form.DOCUMENTS
-    begins = _from_replica(engine, stores, scan, progress) if try_replica else None
+    begins = scan.fetch_from_replica(engine, stores, progress) if may_use_replica else None
     if begins is None:
         begins = _materialise(engine, stores, scan, progress)
     if scan.now:
         stores.heat.touch(scan.dataset.name, scan.now, begins if len(begins) <= UNITS_HEATED_MAX else (), scan.symbols)
 
 
-def _from_replica(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime] | None:
-    """Fetch a table with its hot rows from a replica. Return None to fall back to the primary."""
-    with with_replica(stores) as on_replica:
-        if on_replica is None:
-            return None
-        try:
-            return tables.fetch(engine, on_replica, scan, progress)
-        except errors.InDeepArchive:
-            raise
-        except errors.TieringError as exc:  # the replica stopped, or WAL replay conflicted with the read
-            log.info("falling back to the primary dataset=%s cause=%s", scan.dataset.name, exc.cause)
-            return None
-
-
 def _materialise(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime]:
     """Fetch a dataset's hot and warm rows and define its view. Retry if a unit moves meanwhile."""
-    fetch = tables.fetch
-    if scan.dataset.form is Form.DOCUMENTS:
-        from tiering.query import documents  # imports MongoDB's driver
-
-        fetch = documents.fetch
     for attempt in range(1, ATTEMPTS + 1):
         try:
-            return fetch(engine, stores, scan, progress)
+            return scan.fetch(engine, stores, progress)
         except errors.NotFound as exc:
             # A move has renamed a table that the snapshot listed, so fetch everything again.
             if attempt == ATTEMPTS:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -12,10 +13,11 @@ from typing import Any
 import pyarrow as pa
 from psycopg2 import sql
 
-from tiering.model import EXACT_COLUMN, Column, Dataset, Form, Kind
+from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.table_time import time_of
 from tiering.policy.spans import EARLIEST
 from tiering.query.plan.aggregates import AggregateSummary
+from tiering.query.plan.syntax import Node
 from tiering.query.stores import duck
 from tiering.stores.arrow.types import EXACT_FIELD_ID
 from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, RAW_FIELD_ID
@@ -63,8 +65,8 @@ class BoundFilter:
 
 
 @dataclass(frozen=True, slots=True)
-class DatasetScan:
-    """The columns and rows to fetch from one dataset.
+class DatasetScan(ABC):
+    """The columns and rows to fetch from one dataset. kinds.py has a subclass for each kind of dataset.
 
     Attributes:
         bounds: filters on the key, which all versions of a row pass or fail alike.
@@ -83,10 +85,45 @@ class DatasetScan:
     value_bounds: tuple[BoundFilter, ...] = ()
     summary: AggregateSummary | None = None
 
+    @staticmethod
+    @abstractmethod
+    def read_columns(stores: Stores, dataset: Dataset, select: Node) -> tuple[Column, ...]:
+        """Return the columns that a dataset has in a statement."""
+
+    @abstractmethod
+    def fetch(self, engine: Any, stores: Stores, progress: Progress) -> list[datetime]:
+        """Load the hot and warm rows, define the view, and return the units' starts. Raises NotFound if one moves."""
+
+    def fetch_from_replica(self, engine: Any, stores: Stores, progress: Progress) -> list[datetime] | None:
+        """Like `fetch`, with the hot rows of a replica. Return None to fall back to the primary."""
+        return None
+
+    def find_summary(self, select: Node) -> AggregateSummary | None:
+        """Return the aggregates of a statement, if the store can compute them."""
+        return None
+
+    def lake_defaults(self, engine: Any, stores: Stores, files: Sequence[str]) -> ColumnDefaults:
+        """Return the values of the columns that older lake files lack."""
+        return ColumnDefaults()
+
+    def superseded_tests(self, engine: Any) -> list[str]:
+        """Return the conditions that hide a row `r` whose newer version is in another unit."""
+        return []
+
     @property
+    def postgres_text_columns(self) -> list[str]:
+        """The visible columns that hold PostgreSQL's text of another type."""
+        return []
+
+    @property
+    @abstractmethod
+    def half_typed_columns(self) -> set[str]:
+        """The columns that can be NULL in place of a value which only `_exact` holds."""
+
+    @property
+    @abstractmethod
     def identity(self) -> tuple[str, ...]:
         """The columns that identify a row across tiers."""
-        return ("_id",) if self.dataset.form is Form.DOCUMENTS else self.dataset.key
 
     @property
     def exact_identity(self) -> tuple[str, ...]:
@@ -264,7 +301,7 @@ def define_view(engine: Any, scan: DatasetScan, files: Sequence[str], defaults: 
     late, sealed = quoted(f"{name} late"), quoted(f"{name} sealed")
     has = {table: bool(engine.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone()) for table in (late, sealed)}
     over = [table for table in (late, sealed) if has[table]]
-    tests = _unless(scan, over) + _unless_superseded(engine, scan, is_first=not over)
+    tests = _unless(scan, over, *scan.superseded_tests(engine))
     parts = [
         f"SELECT {listed} FROM {late}",
         f"SELECT {listed} FROM {quoted(f'{name} hot')}",
@@ -279,21 +316,11 @@ def define_view(engine: Any, scan: DatasetScan, files: Sequence[str], defaults: 
         engine.execute(f"CREATE OR REPLACE TEMP VIEW {quoted(name)} AS {' UNION ALL '.join(parts)}")
 
 
-def _unless(scan: DatasetScan, over: Sequence[str]) -> str:
+def _unless(scan: DatasetScan, over: Sequence[str], *other_tests: str) -> str:
     same = " AND ".join(_same_value(scan, name) for name in scan.identity)
     tests = [f"NOT EXISTS (SELECT 1 FROM {table} AS o WHERE {same})" for table in over]
+    tests += other_tests
     return f" WHERE {' AND '.join(tests)}" if tests else ""
-
-
-def _unless_superseded(engine: Any, scan: DatasetScan, *, is_first: bool) -> str:
-    """Return the condition that hides documents superseded in another unit; empty if there are none, for speed."""
-    if scan.dataset.form is not Form.DOCUMENTS:
-        return ""
-    table, time = quoted(f"{scan.dataset.name} superseded"), quoted(scan.dataset.time_column)
-    if not engine.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone():
-        return ""
-    same = f"s._id = r._id AND r.{time} >= s.begins AND r.{time} < s.ends"
-    return f" {'WHERE' if is_first else 'AND'} NOT EXISTS (SELECT 1 FROM {table} AS s WHERE {same})"
 
 
 def _same_value(scan: DatasetScan, name: str) -> str:

@@ -8,9 +8,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.lifecycle.integrity.damage import describe_damage
-from tiering.model import Form
 from tiering.query.damage import find_damaged
-from tiering.query.defaults import lake_defaults
 from tiering.query.engine import ColumnDefaults, DatasetScan
 from tiering.query.stores import duck
 from tiering.stores.lake.compact import CompactedFile, list_compacted
@@ -32,7 +30,7 @@ def open_files(
     with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
         suspects = list_damaged(connection)
         compacted = list_compacted(connection, scan.dataset.name) if len(files) > 1 else []
-    defaults = lake_defaults(engine, stores, scan, files) if scan.dataset.form is Form.TABLE else ColumnDefaults()
+    defaults = scan.lake_defaults(engine, stores, files)
     # A location contains its content's hash, so this holds whatever has moved since `cold` was listed.
     wanted = set(files)
     usable = [file for file in compacted if wanted.issuperset(file.parts) and file.location not in suspects]

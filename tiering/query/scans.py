@@ -9,10 +9,10 @@ from decimal import Decimal
 from typing import Any
 
 from tiering import errors
-from tiering.model import Column, Dataset, Form, Kind
+from tiering.model import Column, Dataset, Kind
 from tiering.policy.spans import EPOCH
 from tiering.query.engine import HALF_TYPED, BoundFilter, DatasetScan
-from tiering.query.plan.aggregates import find_summary
+from tiering.query.kinds import scan_class_of
 from tiering.query.plan.syntax import ColumnFilter, DatasetNeed, Node, count_filters
 from tiering.query.stores import duck
 
@@ -36,7 +36,7 @@ def plan_scan(
     kinds = {c.name: c.kind for c in columns if not c.unknown_until}
     filters = [one for one in need.filters if one.column in kinds]
     bounds = [bound for one in filters if (bound := _evaluate(engine, one, kinds[one.column]))]
-    scan = DatasetScan(
+    scan = scan_class_of(dataset)(
         dataset,
         kept,
         tuple(bound for bound in bounds if bound.column in dataset.key),
@@ -45,9 +45,9 @@ def plan_scan(
         value_bounds=tuple(bound for bound in bounds if bound.column not in dataset.key),
     )
     is_plain = all(c.kind is not Kind.EXACT_TEXT and not c.unknown_until for c in scan.visible)
-    if dataset.form is not Form.TABLE or need.wants_exact or not is_plain:
+    if need.wants_exact or not is_plain:
         return scan
-    summary = find_summary(select, scan.visible, dataset.table_key or dataset.key)
+    summary = scan.find_summary(select)
     if summary and count_filters(select) == sum(kinds[bound.column] not in _TRUNCATED for bound in bounds):
         return replace(scan, summary=summary)
     return scan

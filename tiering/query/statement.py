@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.lifecycle.planning.survey import dataset_named
-from tiering.model import EXACT_COLUMN, Form, Kind
+from tiering.model import EXACT_COLUMN
 from tiering.query.engine import DatasetScan
 from tiering.query.export.values import NUMBER_AS_TEXT
 from tiering.query.macros import Macros
@@ -79,7 +79,7 @@ def prepare(engine: Any, stores: Stores, text: str, select: Node, scans: Sequenc
 
 def _fields(stores: Stores, scan: DatasetScan, has_exact: bool) -> list[ResultField]:
     dataset = scan.dataset.name
-    as_text = [c.name for c in scan.visible if c.kind is Kind.EXACT_TEXT and scan.dataset.form is not Form.DOCUMENTS]
+    as_text = scan.postgres_text_columns
     types = catalog.text_types(stores.hot, dataset_named(stores, dataset), as_text) if as_text else {}
     origins = {name: TextOrigin(kind, frozenset({(dataset, name)})) for name, kind in types.items()}
     return [ResultField(c.name, origins.get(c.name)) for c in scan.visible] + (

@@ -24,7 +24,6 @@ from tiering.query.api import UNITS_HEATED_MAX, stored_view
 from tiering.query.engine import (
     HALF_TYPED,
     BoundFilter,
-    DatasetScan,
     define_view,
     exact_member,
     fill,
@@ -32,6 +31,7 @@ from tiering.query.engine import (
     literal,
     quoted,
 )
+from tiering.query.kinds import DocumentScan, TableScan
 from tiering.query.lake import open_files
 from tiering.stores.bson.columns import ID_COLUMN, RAW_COLUMN, document_columns
 from tiering.stores.bson.text import id_text
@@ -89,7 +89,7 @@ def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSel
         for one in selection.filters
         if one.column in dataset.key and one.texts and columns[one.column].kind in _PUSHED_DOWN
     ]
-    scan = DatasetScan(dataset, tuple(columns.values()), (*_within(dataset, span), *keys), wants_exact=True, now=now)
+    scan = TableScan(dataset, tuple(columns.values()), (*_within(dataset, span), *keys), wants_exact=True, now=now)
     with stored_view(stores, scan) as engine:
         rows = f"{quoted(dataset.name)} AS t WHERE {_is_within(dataset, span)}"
         # Literal filters come first, so that fewer values are sifted.
@@ -188,7 +188,7 @@ def read_lake_documents(
     stores.heat.touch(dataset.name, now, begins, texts.get("symbol", ()))
     wanted = (ID_COLUMN, RAW_COLUMN, dataset.time_column, *texts)
     columns = tuple(column for column in document_columns(dataset) if column.name in wanted)
-    scan = DatasetScan(dataset, columns, _within(dataset, span), wants_exact=False)
+    scan = DocumentScan(dataset, columns, _within(dataset, span), wants_exact=False)
     tests = [_is_within(dataset, span)]
     for name, values in texts.items():
         tests.append(f"({quoted(name)} IN ({', '.join(map(_any_text, values)) or 'NULL'}) OR {quoted(name)} IS NULL)")

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from tiering.model import EXACT_COLUMN, Form, Kind
+from tiering.model import EXACT_COLUMN, Kind
 from tiering.model.text import plural
-from tiering.query.engine import HALF_TYPED, DatasetScan, literal, quoted
+from tiering.query.engine import DatasetScan, literal, quoted
 from tiering.query.plan.syntax import DatasetNeed
 from tiering.query.plan.text_types import WIDE_DIGITS
 
@@ -89,6 +89,4 @@ class DatasetView:
         """Return the statement's columns that can be NULL in place of a value; none if it reads `_exact` itself."""
         if self.need.wants_exact:
             return set()
-        if self.scan.dataset.form is Form.DOCUMENTS:
-            return {declared.name for declared in self.scan.dataset.fields}.intersection(self.need.columns)
-        return {c.name for c in self.scan.columns if c.kind in HALF_TYPED}.intersection(self.need.columns)
+        return self.scan.half_typed_columns.intersection(self.need.columns)
