@@ -18,8 +18,10 @@ from tiering.errors import StoreUnavailable
 from tiering.lifecycle.plan.steps import MoveGroup as MoveGroup
 from tiering.lifecycle.plan.steps import MoveStep, StepFailed, group_moves
 from tiering.lifecycle.plan.steps import group_of as group_of
-from tiering.model import Form, Plan, Receipt, Transition
+from tiering.model import Plan, Receipt, Transition
 from tiering.model.text import plural
+from tiering.policy.kinds import rules_of
+from tiering.policy.usage import MONGODB
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
@@ -46,7 +48,7 @@ def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, .
     if dataset is None and any(one.name == data_class and not policies.of_class(one.name) for one in policies.classes):
         return ()
     found = select_datasets(policies, dataset, data_class)
-    documents = [] if settings.hot_mongo_url else [d.name for d in found if d.form is Form.DOCUMENTS]
+    documents = [] if settings.hot_mongo_url else [d.name for d in found if MONGODB in rules_of(d).needs]
     if not 0 < len(documents) < len(found):
         return tuple(d.name for d in found)
     get_run_logger().warning("left out, because TIERING_HOT_MONGO_URL is not set: %s", ", ".join(documents))

@@ -7,8 +7,9 @@ from contextlib import suppress
 
 from tiering.context import load_policies
 from tiering.errors import NotFound, PolicyError, TieringError
-from tiering.model import Dataset, Form, Tier
+from tiering.model import Dataset, Tier
 from tiering.policy.classes import deployment_name
+from tiering.policy.kinds import rules_of
 from tiering.schemas import is_shipped_table
 from tiering.settings import configured_policies, load_settings
 
@@ -19,7 +20,7 @@ def first_commands() -> tuple[str, str]:
         datasets = [one for one in load_policies(configured_policies()).datasets if one.is_tiered]
     except PolicyError:
         datasets = []
-    moving = [one for one in datasets if one.form is not Form.FILES and one.policy.hot_age]
+    moving = [dataset for dataset in datasets if dataset.policy.hot_age and "hot_to_warm" in rules_of(dataset).flows]
     if not moving:
         return "tiering policies lint && tiering install", "tiering plan"
     fill = " && tiering seed" if is_shipped_table(moving[0]) and not _may_have_data(datasets) else ""

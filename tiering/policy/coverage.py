@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tiering.model import Form, Policies
+from tiering.model import Policies
 from tiering.model.backup import BackupStrategy, StoreName
 from tiering.model.recovery import Component, Objective, Objectives
 from tiering.policy import backups, recovery
+from tiering.policy.kinds import rules_of
 
 Mismatch = tuple[str, str, str, str]
 """The key, code, text and remedy of a warning."""
@@ -35,8 +36,7 @@ def find_mismatches(text: str, file: str, policies: Policies) -> Iterator[Mismat
 
 def _endless_waits(policies: Policies, strategy: BackupStrategy) -> Iterator[Mismatch]:
     for dataset in (one for one in policies.datasets if one.wait_for_backup and one.is_tiered):
-        stores = [] if dataset.form is Form.FILES else [StoreName(dataset.hot)]
-        stores += [StoreName.LAKE] if dataset.form is Form.FILES or dataset.policy.warm_to_cold else []
+        stores = rules_of(dataset).awaited_backups(dataset)
         for store in (one for one in stores if strategy.of(one) is None):
             text = f"its units wait for a backup of {store}, and none is scheduled: they do not move or expire"
             remedy = (

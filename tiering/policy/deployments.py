@@ -14,13 +14,14 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tiering.errors import PolicyError
-from tiering.model import Dataset, Form, Policies, Span, StorageClass
+from tiering.model import Dataset, Policies, Span, StorageClass
 from tiering.model.backup import BackupKind, BackupSchedule, StoreName, StoreStrategy
 from tiering.model.recovery import Objective
 from tiering.model.scaling import Scaled
 from tiering.model.scrub import BUDGET_GIB
 from tiering.policy import backups, gateway, recovery, schedules
 from tiering.policy.classes import deployment_name
+from tiering.policy.kinds import rules_of
 from tiering.policy.reader import PolicyKey, read_sections, suggest
 from tiering.policy.released_schedules import CLASS_SCHEDULES
 from tiering.policy.scaling import parse_scaling
@@ -185,14 +186,14 @@ def _hyphenated(name: str) -> str:
 
 def _needs_of(datasets: Sequence[Dataset]) -> frozenset[str]:
     """Return what a flow needs to have work on at least one of the datasets."""
-    return frozenset({MONGODB} if all(dataset.form is Form.DOCUMENTS for dataset in datasets) else ())
+    return frozenset({MONGODB} if all(MONGODB in rules_of(dataset).needs for dataset in datasets) else ())
 
 
 def _moves(data_class: str, datasets: Sequence[Dataset]) -> Iterator[Deployment]:
     """Yield a deployment for each transition that a dataset of the class has. Files only expire."""
     name = deployment_name(data_class)
     for flow, (age, _, description) in _TRANSITIONS.items():
-        due = [one for one in datasets if getattr(one.policy, age) and (one.form is not Form.FILES or flow == "expire")]
+        due = [dataset for dataset in datasets if getattr(dataset.policy, age) and flow in rules_of(dataset).flows]
         if due:
             default = _default_cron(flow, data_class, due), f"{_hyphenated(flow)}-{name}"
             yield Deployment(
@@ -249,7 +250,8 @@ def _upkeep(datasets: Sequence[Dataset], stores: Collection[str]) -> Iterator[De
         text = "Delays the moves of frequently read data and advances those of rarely read data, within bounds."
         times, needs = _at("15 * * * *", "placement-all-hourly"), _needs_of(datasets) | {REDIS}
         yield Deployment("placement.placement", "all", text, ("lifecycle", "placement"), _SELECTION, times, needs)
-    if cold := [one for one in datasets if one.policy.warm_to_cold and one.form is not Form.FILES]:
+    exportable = [dataset for dataset in datasets if "warm_to_cold" in rules_of(dataset).flows]
+    if cold := [dataset for dataset in exportable if dataset.policy.warm_to_cold]:
         text = "Compacts small lake files, so that Iceberg readers open fewer."
         times, needs = _at("0 22 * * 6", "compact-all-weekly"), _needs_of(cold)
         yield Deployment("compact.compact", "all", text, ("lifecycle", "compact"), _SELECTION, times, needs)

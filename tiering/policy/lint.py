@@ -10,9 +10,10 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-from tiering.model import Dataset, Form, Policies
+from tiering.model import Dataset, Policies
 from tiering.policy.coverage import find_mismatches
 from tiering.policy.deployments import check_schedules, derive_deployments
+from tiering.policy.kinds import row_datasets
 
 
 class LintSeverity(StrEnum):
@@ -60,7 +61,7 @@ def _movement(policy: PolicyFile) -> Iterator[LintFinding]:
     """Report the datasets that can never leave the hot tier, and a policy under which nothing can."""
     datasets = policy.policies.datasets
     tiered = [dataset for dataset in datasets if dataset.is_tiered]
-    stuck = [dataset for dataset in tiered if dataset.form is not Form.FILES and not dataset.policy.hot_age]
+    stuck = [dataset for dataset in row_datasets(policy.policies) if not dataset.policy.hot_age]
     yield from map(_stays_hot, stuck)
     if len(stuck) < len(tiered):
         return

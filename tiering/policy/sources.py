@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
+from tiering.policy.kinds import rules_of
 from tiering.policy.reader import PolicyKey
 
 _TABLE = re.compile(r'("?)([^".]+)\1\.("?)([^".]+)\3')
@@ -36,11 +37,7 @@ def read_collection(value: object, at: PolicyKey) -> str:
 
 def check_sources(datasets: Sequence[Dataset], at: PolicyKey) -> None:
     """Require that each key suits its dataset's store, and names nothing that another dataset uses."""
-    used = {("table", one.hot_table): one.name for one in datasets if one.form is Form.TABLE and not one.table}
-    for one in (one for one in datasets if one.form is Form.DOCUMENTS):
-        used["collection", f"warm_{one.name}"] = one.name
-        if not one.collection:
-            used["collection", one.name] = one.name
+    used = {source: dataset.name for dataset in datasets for source in rules_of(dataset).implied_sources(dataset)}
     for one in datasets:
         for key, name, store in (("table", one.table, "postgresql"), ("collection", one.collection, "mongodb")):
             if name and one.hot != store:

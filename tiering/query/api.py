@@ -29,8 +29,9 @@ from tiering import errors
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
-from tiering.model import Column, Form
+from tiering.model import Column
 from tiering.model.table_time import epoch_number, is_epoch
+from tiering.policy.kinds import row_datasets
 from tiering.query.damage import explain_failure
 from tiering.query.engine import BoundFilter, DatasetScan, Progress, opened
 from tiering.query.kinds import scan_class_of
@@ -182,7 +183,7 @@ def _naming_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
 
 def _columns_of(stores: Stores, select: Node) -> dict[str, tuple[Column, ...]]:
     """Return the columns of each dataset in the query."""
-    candidates = {d.name: [d.time_column] for d in stores.policies.datasets if d.is_tiered and d.form is not Form.FILES}
+    candidates = {dataset.name: [dataset.time_column] for dataset in row_datasets(stores.policies)}
     columns = {}
     for name in [need.dataset for need in find_needs(select, candidates)]:
         dataset = stores.policies.dataset(name)

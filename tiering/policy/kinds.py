@@ -1,0 +1,66 @@
+"""What the same policy means for a table, for documents and for files."""
+
+from __future__ import annotations
+
+from typing_extensions import override
+
+from tiering.model import Dataset, Form, Policies
+from tiering.model.backup import StoreName
+from tiering.policy.usage import MONGODB
+
+
+class DatasetRules:
+    """The rules of a kind of dataset.
+
+    Attributes:
+        flows: the lifecycle flows that act on it.
+        needs: the optional servers without which they cannot.
+    """
+
+    flows: tuple[str, ...] = ("hot_to_warm", "compress", "warm_to_cold", "expire")
+    needs: frozenset[str] = frozenset()
+
+    def awaited_backups(self, dataset: Dataset) -> list[StoreName]:
+        """Return the stores for whose backups a dataset with `wait_for_backup` waits."""
+        hot_store = StoreName(dataset.hot)
+        return [hot_store, StoreName.LAKE] if dataset.policy.warm_to_cold else [hot_store]
+
+    def implied_sources(self, dataset: Dataset) -> list[tuple[str, str]]:
+        """Return the tables or collections that are named after a dataset, each as (policy key, name)."""
+        return []
+
+
+class _TableRules(DatasetRules):
+    @override
+    def implied_sources(self, dataset: Dataset) -> list[tuple[str, str]]:
+        return [] if dataset.table else [("table", dataset.hot_table)]
+
+
+class _DocumentRules(DatasetRules):
+    needs = frozenset({MONGODB})
+
+    @override
+    def implied_sources(self, dataset: Dataset) -> list[tuple[str, str]]:
+        warm_source = ("collection", f"warm_{dataset.name}")
+        return [warm_source] if dataset.collection else [warm_source, ("collection", dataset.name)]
+
+
+class _FileRules(DatasetRules):
+    flows = ("expire",)
+
+    @override
+    def awaited_backups(self, dataset: Dataset) -> list[StoreName]:
+        return [StoreName.LAKE]
+
+
+_RULES = {Form.TABLE: _TableRules(), Form.DOCUMENTS: _DocumentRules(), Form.FILES: _FileRules()}
+
+
+def rules_of(dataset: Dataset) -> DatasetRules:
+    """Return the rules of a dataset's kind."""
+    return _RULES[dataset.form]
+
+
+def row_datasets(policies: Policies) -> list[Dataset]:
+    """List the datasets whose rows or documents move from a database to the warm tier and the lake."""
+    return [dataset for dataset in policies.datasets if dataset.state == "moves" and dataset.form is not Form.FILES]
