@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -175,6 +175,18 @@ class DatasetDirectory:
             shape = TableShape(writable, tuple(row[0] for row in key), types, columns[0][7])
             self._shapes[dataset.name] = shape
         return shape
+
+    async def shape_for_write(self, dataset: Dataset, columns: Iterable[str], seconds: float) -> TableShape | None:
+        """Return the shape that a write of these columns must fit. Documents have none, and files are refused."""
+        if dataset.form is Form.FILES:
+            raise errors.PermanentError("write", dataset.name, "it is a dataset of files")
+        if dataset.form is Form.DOCUMENTS:
+            return None
+        shape = await self.shape(dataset, seconds)
+        if set(shape.names).issuperset(columns):
+            return shape
+        self.forget_shape(dataset.name)  # there may be a new column
+        return await self.shape(dataset, seconds)
 
     async def live_columns(self, dataset: Dataset, shape: TableShape, seconds: float) -> Set[str]:
         """Return the hot table's columns that the `live` views show correctly.

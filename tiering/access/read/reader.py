@@ -13,10 +13,10 @@ from tiering.access.blocking import StoreThreads
 from tiering.access.directory import DatasetDirectory
 from tiering.access.metrics import CallCounter
 from tiering.access.read.by_key import Budgets
-from tiering.access.read.cold import ColdReader, unpacked
+from tiering.access.read.cold import ColdReader
 from tiering.access.read.documents import DocumentReader
-from tiering.access.read.fields import of_documents
-from tiering.access.read.ranges import RangePart, RangeQuery, in_the_lake, kept_changing, steps
+from tiering.access.read.kinds import DocumentRanges, RangeSource, TableRanges
+from tiering.access.read.ranges import RangePart, RangeQuery, in_the_lake, steps
 from tiering.access.read.reconciled import ReconciliationCheck
 from tiering.access.read.tables import OutdatedViewError, TableReadPath, UndecodedRowError
 from tiering.access.read.tickets import TicketedReads
@@ -48,9 +48,13 @@ class RangeReader:
     ) -> None:
         self._directory, self._budgets, self._calls = directory, budgets, calls
         self.tables = TableReadPath(directory, *postgres)
-        self._documents = DocumentReader(directory, *mongo, threads)
+        documents = DocumentReader(directory, *mongo, threads)
         self._reconciled = ReconciliationCheck(directory, *postgres, *mongo, threads)
-        self._cold = ColdReader(directory, postgres[0], self._documents, self._reconciled, threads, budgets.cold)
+        self._sources: dict[Form, RangeSource] = {
+            Form.TABLE: TableRanges(directory, self.tables, postgres[0], threads, budgets.cold),
+            Form.DOCUMENTS: DocumentRanges(documents, self._reconciled, threads, budgets.cold),
+        }
+        self._cold = ColdReader(directory, self._sources, self._reconciled, budgets.cold)
         self.tickets = TicketedReads(self._cold, cache)
         self._warned: set[str] = set()
 
@@ -79,13 +83,7 @@ class RangeReader:
             parts.append(await self._read_step(dataset, RangePart(part, step.units), as_arrow, budget, lake))
             if 0 < request.limit <= sum(map(len, parts)):
                 break
-        if dataset.form is Form.DOCUMENTS:
-            return of_documents(dataset, request.columns, [one for part in parts for one in part], as_arrow)
-        if len(parts) == 1:
-            return parts[0]
-        if len({part.schema if as_arrow else tuple(part[0]) for part in parts if as_arrow or part}) > 1:
-            raise kept_changing(dataset.name)
-        return pa.concat_tables(parts) if as_arrow else [row for part in parts for row in part]
+        return self._sources[dataset.form].join(dataset, request, parts, as_arrow)
 
     async def _read_step(
         self, dataset: Dataset, step: RangePart, as_arrow: bool, budget: float | None, lake: Lake
@@ -96,9 +94,7 @@ class RangeReader:
             try:
                 with self._calls.timed("warm"):
                     await self._reconciled.require(dataset, request.begin, request.end, seconds)
-                    if dataset.form is Form.DOCUMENTS:
-                        return await self._documents.read(dataset, request, seconds, may_be_cold=False)
-                    return await self.tables.read(dataset, request, as_arrow, seconds)
+                    return await self._sources[dataset.form].read_warm(dataset, request, as_arrow, seconds)
             except errors.NotFound:  # a unit has become cold since the locations were cached
                 if lake == "never" or not dataset.is_tiered:
                     raise
@@ -114,9 +110,7 @@ class RangeReader:
                 stored = await self.tickets.fetch(request).stored(seconds)
             else:
                 stored = await self._read_directly(request, seconds)
-            if dataset.form is Form.DOCUMENTS:
-                return unpacked(stored)
-            return await self._cold.present(stored, "arrow" if as_arrow else "rows")
+            return await self._cold.decode(stored, as_arrow)
 
     async def _read_directly(self, request: RangeQuery, seconds: float) -> pa.Table:
         try:

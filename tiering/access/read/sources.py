@@ -18,7 +18,7 @@ from tiering.access.read.reader import RangeReader
 from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.lifecycle.plan.placement import hot_until
-from tiering.model import Form, Tier
+from tiering.model import Tier
 from tiering.policy.spans import EARLIEST, LATEST
 
 Row = dict[str, Any]
@@ -106,14 +106,14 @@ class CacheLoaders:
             return await self._read(recent)
         return rows
 
-    async def _search(self, request: RangeQuery) -> list[Row]:
+    async def _search(self, request: RangeQuery, *, is_hot_searched: bool = False) -> list[Row]:
         """Read a dataset's whole history. A unit that had no matching row is not read again until a unit changes.
 
-        The caller has found no matching document in the hot collection.
+        With `is_hot_searched`, the caller has found no match in the whole hot tier.
         """
         dataset, known = self._directory.dataset(request.dataset), self._absent.pop(request.digest, None)
-        is_absent = known is not None and not (
-            dataset.form is Form.TABLE and await self._reader.tables.may_have_hot_rows(dataset, request, self._seconds)
+        is_absent = known is not None and (
+            is_hot_searched or not await self._reader.tables.may_have_hot_rows(dataset, request, self._seconds)
         )
         units = hash(tuple(await self._directory.locations(dataset.name, EARLIEST, LATEST, self._seconds)))
         rows = [] if is_absent and known == units else await self._read(request)
@@ -185,7 +185,9 @@ class CacheLoaders:
         newest = [(self._directory.dataset(name).time_column, -1), ("_id", -1)]
         collection = self._directory.dataset(name).hot_collection
         sessions = await self._documents.find(collection, wanted, seconds=self._seconds, sort=newest, limit=1)
-        sessions = sessions or await self._search(make_range(name, EARLIEST, LATEST, wanted, (), True, 1))
+        sessions = sessions or await self._search(
+            make_range(name, EARLIEST, LATEST, wanted, (), True, 1), is_hot_searched=True
+        )
         return sessions[0] if sessions else None
 
     async def _sentiment(self, key: Key) -> dict[str, Any] | None:

@@ -201,14 +201,9 @@ class WriteBehind:
 
     async def _types_of(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> tuple[str, ...]:
         """Look up the column types. Documents have none."""
-        if dataset.form is Form.FILES:
-            raise errors.PermanentError("write", dataset.name, "it is a dataset of files")
-        if dataset.form is not Form.TABLE:
+        shape = await self._directory.shape_for_write(dataset, columns, seconds)
+        if shape is None:
             return ()
-        shape = await self._directory.shape(dataset, seconds)
-        if not set(columns) <= set(shape.names):
-            self._directory.forget_shape(dataset.name)  # there may be a new column
-            shape = await self._directory.shape(dataset, seconds)
         types = tuple(map(shape.type_of, columns))
         if missing := [name for name in shape.key if name not in columns]:
             raise missing_key(dataset, missing)

@@ -9,7 +9,7 @@ from tiering import errors
 from tiering.access.invalidation import KEY_INPUTS, LISTED_DOCUMENTS, Row, affected_keys
 from tiering.access.plan.keys import Key
 from tiering.access.stores.mongo import AsyncDocuments
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
 
 WARM_SECONDS = 0.5
 """A write does not wait longer for the warm database, which it does not need otherwise."""
@@ -23,7 +23,7 @@ class ReplacedDocuments:
 
     async def keys_of(self, dataset: Dataset, documents: Sequence[Row], seconds: float) -> list[Key]:
         """Return the keys that list the stored versions of these documents. Raises like `AsyncDocuments.find`."""
-        if dataset.form is not Form.DOCUMENTS or dataset.name not in LISTED_DOCUMENTS:
+        if dataset.name not in LISTED_DOCUMENTS:
             return []
         where, fields = {"_id": {"$in": [one["_id"] for one in documents]}}, [*KEY_INPUTS, dataset.time_column]
         found = await self._hot.find(dataset.hot_collection, where, seconds=seconds, fields=fields)

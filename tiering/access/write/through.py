@@ -37,7 +37,7 @@ from tiering.access.stores.mongo import AsyncDocuments, pack_documents, unpack_d
 from tiering.access.stores.postgres import AsyncPostgres, quoted
 from tiering.access.write.replaced import ReplacedDocuments
 from tiering.access.write.rows import by_columns
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
 from tiering.stores.postgres.copy.text import require_unambiguous
 
 STATEMENT_SECONDS = 4.0
@@ -93,12 +93,7 @@ class WriteThrough:
             TimedOut: no reply within `seconds`. The outcome is unknown, and retrying is safe.
             StoreUnavailable: the database is down, or both Redis and the ledger database are. Nothing was written.
         """
-        if dataset.form is Form.FILES:
-            raise errors.PermanentError("write", dataset.name, "it is a dataset of files")
-        shape = await self._directory.shape(dataset, seconds) if dataset.form is Form.TABLE else None
-        if shape is not None and not set(shape.names).issuperset(chain.from_iterable(rows)):
-            self._directory.forget_shape(dataset.name)  # there may be a new column
-            shape = await self._directory.shape(dataset, seconds)
+        shape = await self._directory.shape_for_write(dataset, chain.from_iterable(rows), seconds)
         key = shape.key if shape is not None else ("_id",)
         for row in rows:
             if missing := [name for name in key if row.get(name) is None]:

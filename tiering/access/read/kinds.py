@@ -1,0 +1,163 @@
+"""What a range read does differently for tables and for documents."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, Protocol
+
+import pyarrow as pa
+from typing_extensions import override
+
+from tiering import errors
+from tiering.access.blocking import StoreThreads, Wait
+from tiering.access.column_types import ColumnType
+from tiering.access.directory import DatasetDirectory, TableShape
+from tiering.access.read.documents import DocumentReader
+from tiering.access.read.fields import Document, of_documents
+from tiering.access.read.ranges import RangeQuery, kept_changing
+from tiering.access.read.reconciled import ReconciliationCheck
+from tiering.access.read.results import Form, in_form, is_for_arrow
+from tiering.access.read.tables import TableReadPath
+from tiering.access.read.text_values import TextInterpreter
+from tiering.access.stores.mongo import pack_documents, unpack_documents
+from tiering.access.stores.postgres import AsyncPostgres
+from tiering.model import Dataset
+from tiering.query.stored import ResultSelection, read_rows
+from tiering.stores.opening import Stores
+
+ColdRead = Callable[[RangeQuery], Awaitable[pa.Table]]
+"""Reads one step of a range from all tiers, as stored values."""
+
+
+class RangeSource(Protocol):
+    """Reads the ranges of one kind of dataset. A part is what one step of a range contributes to the result."""
+
+    async def read_warm(self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float) -> Any:
+        """Read a part from the hot and warm tiers. Raises NotFound if a unit has become cold."""
+
+    async def prepare_cold(self, dataset: Dataset, request: RangeQuery) -> tuple[ColdRead, Sequence[Any]]:
+        """Return the function that reads a request's steps, and the `columns` that describe its stored values."""
+
+    async def decode(self, dataset: Dataset, columns: Any, stored: pa.Table, as_arrow: bool) -> Any:
+        """Convert stored values to a part."""
+
+    def join(self, dataset: Dataset, request: RangeQuery, parts: Sequence[Any], as_arrow: bool) -> Any:
+        """Combine parts to the result."""
+
+    async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: Form) -> Any:
+        """Convert the stored values of a whole range to the result, outside the event loop."""
+
+
+class TableRanges(RangeSource):
+    """The ranges of tables. A part is an Arrow table or a list of dicts."""
+
+    def __init__(
+        self,
+        directory: DatasetDirectory,
+        tables: TableReadPath,
+        hot: AsyncPostgres,
+        threads: StoreThreads,
+        seconds: float,
+    ) -> None:
+        self._directory, self._tables, self._hot = directory, tables, hot
+        self._threads, self._seconds = threads, seconds
+
+    @override
+    async def read_warm(self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float) -> Any:
+        return await self._tables.read(dataset, request, as_arrow, seconds)
+
+    @override
+    async def prepare_cold(self, dataset: Dataset, request: RangeQuery) -> tuple[ColdRead, Sequence[Any]]:
+        self._directory.forget_shape(dataset.name)
+        shape = await self._directory.shape(dataset, self._seconds)
+        shape.typed([*request.columns, *(name for name, _ in request.where)])  # raises for an unknown column
+        columns = [(column.name, column.declared) for column in shape.typed(request.columns)]
+        return lambda step: self._threads.read(partial(self._read_table, dataset, shape, step)), columns
+
+    @override
+    async def decode(self, dataset: Dataset, columns: Any, stored: pa.Table, as_arrow: bool) -> Any:
+        return await self.present(dataset, columns, stored, "arrow" if as_arrow else "rows")
+
+    @override
+    def join(self, dataset: Dataset, request: RangeQuery, parts: Sequence[Any], as_arrow: bool) -> Any:
+        if len(parts) == 1:
+            return parts[0]
+        if len({part.schema if as_arrow else tuple(part[0]) for part in parts if as_arrow or part}) > 1:
+            raise kept_changing(dataset.name)
+        return pa.concat_tables(parts) if as_arrow else [row for part in parts for row in part]
+
+    @override
+    async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: Form) -> Any:
+        as_arrow, types = is_for_arrow(form), await self._types(dataset, dict(columns))
+        return await self._threads.convert(
+            lambda wait: in_form(TextInterpreter(self._hot, wait, self._seconds).decoded(stored, types, as_arrow), form)
+        )
+
+    def _read_table(
+        self, dataset: Dataset, shape: TableShape, request: RangeQuery, stores: Stores, wait: Wait
+    ) -> pa.Table:
+        server = TextInterpreter(self._hot, wait, self._seconds)
+        selection = ResultSelection(
+            {column.name: column.declared for column in shape.typed(request.columns)},
+            [server.equality(shape.by_name[name], wanted) for name, wanted in request.where],
+            {key.name: partial(server.rank, key) for key in shape.tie_breakers(dataset)},
+            request.newest_first,
+            request.limit,
+        )
+        return read_rows(stores, dataset, (request.begin, request.end), selection, datetime.now(UTC))
+
+    async def _types(self, dataset: Dataset, declared: dict[str, str]) -> Sequence[ColumnType]:
+        """Look up the types of a result in the catalog. They become SQL, so they must not come from the cache."""
+        for _ in range(2):
+            shape = await self._directory.shape(dataset, self._seconds)
+            if declared.items() <= {column.name: column.declared for column in shape.types}.items():
+                return shape.typed(list(declared))
+            self._directory.forget_shape(dataset.name)
+        raise errors.SchemaMismatch("read", dataset.name, "its columns changed after the read", "Read it again.")
+
+
+class DocumentRanges(RangeSource):
+    """The ranges of collections. A part is a list of documents, and the stored values are their BSON."""
+
+    def __init__(
+        self, documents: DocumentReader, reconciled: ReconciliationCheck, threads: StoreThreads, seconds: float
+    ) -> None:
+        self._documents, self._reconciled, self._threads, self._seconds = documents, reconciled, threads, seconds
+
+    @override
+    async def read_warm(self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float) -> Any:
+        return await self._documents.read(dataset, request, seconds, may_be_cold=False)
+
+    @override
+    async def prepare_cold(self, dataset: Dataset, request: RangeQuery) -> tuple[ColdRead, Sequence[Any]]:
+        async def read_step(step: RangeQuery) -> pa.Table:
+            await self._reconciled.require(dataset, step.begin, step.end, self._seconds)
+            documents = await self._documents.read(dataset, step, self._seconds, may_be_cold=True)
+            return await self._threads.convert(lambda _: _to_bson_table(documents))
+
+        return read_step, request.columns
+
+    @override
+    async def decode(self, dataset: Dataset, columns: Any, stored: pa.Table, as_arrow: bool) -> Any:
+        return _from_bson_table(stored)
+
+    @override
+    def join(self, dataset: Dataset, request: RangeQuery, parts: Sequence[Any], as_arrow: bool) -> Any:
+        return of_documents(dataset, request.columns, [document for part in parts for document in part], as_arrow)
+
+    @override
+    async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: Form) -> Any:
+        as_arrow = is_for_arrow(form)
+        return await self._threads.convert(
+            lambda _: in_form(of_documents(dataset, columns, _from_bson_table(stored), as_arrow), form)
+        )
+
+
+def _to_bson_table(documents: Sequence[Document]) -> pa.Table:
+    return pa.table({"bson": pa.array([pack_documents([document]) for document in documents], pa.large_binary())})
+
+
+def _from_bson_table(stored: pa.Table) -> list[Document]:
+    return unpack_documents(b"".join(stored.column(0).to_pylist()))
