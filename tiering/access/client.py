@@ -27,6 +27,7 @@ from tiering.access.invalidation import row_key
 from tiering.access.metrics import CallCounter, ClientMetrics
 from tiering.access.plan import keys
 from tiering.access.plan.keys import Key
+from tiering.access.plan.trends import SentimentHour, correlated, price_by_hour, sentiment_by_hour
 from tiering.access.read.by_key import Answer, Budgets, KeyReader, Load
 from tiering.access.read.ranges import make_range
 from tiering.access.read.reader import RangeReader
@@ -61,7 +62,6 @@ from tiering.model import Policies, Tier
 from tiering.model.document_time import instant_of
 from tiering.model.table_time import on_clock, time_of
 from tiering.policy.spans import EARLIEST, LATEST
-from tiering.query.plan.trends import SentimentHour, correlated, price_by_hour, sentiment_by_hour
 from tiering.settings import Settings
 from tiering.stores.arrow.stream import read_stream
 

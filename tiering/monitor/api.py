@@ -25,6 +25,9 @@ from tiering.context import load_policies
 from tiering.gateway.status import collect_gateway
 from tiering.gateway.stores.server import UpstreamServer as GatewayServer
 from tiering.model.backup import StoreName
+from tiering.model.trading import (
+    has_trading_hours,
+)
 from tiering.model.watched import Sample, Series
 from tiering.monitor.backups import collect_archive_gaps, collect_overdue_backups
 from tiering.monitor.data import (
@@ -32,7 +35,6 @@ from tiering.monitor.data import (
     collect_data,
     collect_divergences,
     collect_quarantines,
-    has_trading_hours,
 )
 from tiering.monitor.docs import DataDocs
 from tiering.monitor.outbox import MESSAGES_MAX, Outbox

@@ -16,6 +16,12 @@ from tiering.model.backup import StoreName
 from tiering.model.document_time import time_field
 from tiering.model.table_time import off_clock, time_of
 from tiering.model.text import plural
+from tiering.model.trading import (
+    MARKET_COLUMN,
+    PLATFORM_BARS,
+    PLATFORM_MARKET,
+    has_trading_hours,
+)
 from tiering.model.watched import Sample, Series
 from tiering.monitor.stores.units import quarantine_counts
 from tiering.originals.stores.ledger import followed_until
@@ -50,8 +56,8 @@ def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tup
         has_store = dataset.form is Form.TABLE or (dataset.form is Form.DOCUMENTS and stores.hot_documents.is_named)
         if dataset.is_tiered and has_store and (newest := _newest(stores, dataset)) is not None:
             values[Series("data_freshness", dataset.name)] = _age(*newest, now)
-            if until and dataset.name == "index_bars":  # a daily bar is dated at the start of its day
-                values[Series("platform_bar_age")] = _age(min(newest[0] + timedelta(days=1), now), "CN", now)
+            if until and dataset.name == PLATFORM_BARS:  # a daily bar is dated at the start of its day
+                values[Series("platform_bar_age")] = _age(min(newest[0] + timedelta(days=1), now), PLATFORM_MARKET, now)
     return Sample(values)
 
 
@@ -87,11 +93,6 @@ def collect_divergences(stores: Stores) -> Sample:
     return Sample({Series("divergences"): float(len(marks.notice(stores)))})
 
 
-def has_trading_hours(dataset: Dataset) -> bool:
-    """Return whether a dataset is the shipped table of price bars, which gets no rows while exchanges are closed."""
-    return dataset.name == "market_bars" and "market" in dataset.key
-
-
 def _newest(stores: Stores, dataset: Dataset) -> tuple[datetime, str] | None:
     """Return the time and the market of a dataset's newest hot row."""
     dataset = dataset.root  # a child's rows have their parent's time
@@ -117,7 +118,7 @@ def _last_row(connection: Connection, table: str, dataset: Dataset) -> tuple[dat
         connection,
         sql.SQL("SELECT {ts}, {market}::text FROM {t} WHERE {dated} ORDER BY {ts} DESC LIMIT 1").format(
             ts=sql.Identifier(dataset.time_column),
-            market=sql.Identifier("market") if has_trading_hours(dataset) else sql.Literal(""),
+            market=sql.Identifier(MARKET_COLUMN) if has_trading_hours(dataset) else sql.Literal(""),
             t=identifier(table),
             dated=partitions.is_dated(dataset),
         ),

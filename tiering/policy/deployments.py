@@ -19,6 +19,10 @@ from tiering.model.backup import BackupKind, BackupSchedule, StoreName, StoreStr
 from tiering.model.recovery import Objective
 from tiering.model.scaling import Scaled
 from tiering.model.scrub import BUDGET_GIB
+from tiering.model.trading import (
+    BARS,
+    USER_TABLES,
+)
 from tiering.policy import backups, gateway, recovery, schedules
 from tiering.policy.classes import deployment_name
 from tiering.policy.kinds import rules_of
@@ -30,12 +34,6 @@ from tiering.policy.usage import MONGODB, REDIS, stores_named
 
 BACKUP_KEY = "backup_key"
 """Like `mongodb` and `redis`, something that a deployment can need and an installation can lack."""
-
-BARS = "market_bars"
-"""A policy with this dataset is the trading platform's, for which cache warming and adoption are written."""
-
-_USERS = ("user_activity", "user_configurations", "positions", "alert_triggers")
-"""Cache warming also reads these tables, which one script creates."""
 
 _SELECTION = {"data_class": None, "dataset": None, "at": None, "dry_run": False}
 _TRANSITIONS = {
@@ -126,7 +124,7 @@ def derive_deployments(
         *_drills(tiers, {strategy.store for strategy in strategies}),
         *(_regions(policies.regions.backups[0]) if policies.regions else ()),
         *_scaling(parse_scaling(text, file), policies, stores),
-        *(_cache() if policies.dataset(BARS) and any(map(policies.dataset, _USERS)) and REDIS in stores else ()),
+        *(_cache() if policies.dataset(BARS) and any(map(policies.dataset, USER_TABLES)) and REDIS in stores else ()),
         *(_adoption(has_platform) if policies.dataset(BARS) and MONGODB in stores else ()),
         *(_trim() if sections.get(gateway.SECTION) else ()),
     )

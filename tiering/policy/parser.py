@@ -30,6 +30,7 @@ from tiering.model import (
     TimeFormat,
 )
 from tiering.model.originals import is_originals
+from tiering.model.trading import INDEX_DEFAULT
 from tiering.policy import backups, gateway, recovery, regions, scaling, schedules, usage
 from tiering.policy.children import read_datasets
 from tiering.policy.classes import check_stages, read_ages, read_classes
@@ -69,9 +70,6 @@ FIELD_KINDS = {
     "json": Kind.EXACT_TEXT,
 }
 """The types of declared document fields, under their MongoDB names."""
-
-INDEX_DEFAULT = ("symbol", "session_id")
-"""The declared fields that are indexed if a dataset has no `index`, as they were before that key existed."""
 
 NAME_LENGTH_MAX = 40
 """PostgreSQL truncates identifiers at 63 bytes, and partition and stage names add up to 23 to a dataset's name."""

@@ -16,13 +16,12 @@ from typing import Any
 from tiering.errors import PolicyError
 from tiering.model import Dataset, Unit
 from tiering.model.table_time import epoch_number, is_epoch
+from tiering.model.trading import (
+    TRADING_SUITES,
+)
 from tiering.policy.reader import PolicyKey
 
-SHIPPED = (
-    *("default", "market_bars", "technical_indicators", "financial_statements", "user_activity", "audit_log"),
-    *("news", "social_posts", "social_sentiment"),
-    *("analysis_sessions", "analysis_results", "research_reports", "trading_signals"),
-)
+SHIPPED = ("default", *TRADING_SUITES)
 """The suites in deployments/suites/, which a policy names without a path."""
 
 ROW_COUNT, KEY_NOT_NULL, INSIDE_UNIT, KEY_UNIQUE = "row_count", "key_not_null", "inside_unit", "key_unique"

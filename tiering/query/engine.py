@@ -15,6 +15,9 @@ from psycopg2 import sql
 
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.table_time import time_of
+from tiering.model.trading import (
+    SYMBOL_COLUMN,
+)
 from tiering.policy.spans import EARLIEST
 from tiering.query.plan.aggregates import AggregateSummary
 from tiering.query.plan.syntax import Node
@@ -149,7 +152,9 @@ class DatasetScan(ABC):
     @property
     def symbols(self) -> tuple[str, ...]:
         """The symbols that the query filters on; empty for all."""
-        return tuple(value for b in self.bounds if b.column == "symbol" and b.operator == "=" for value in b.values)
+        return tuple(
+            value for b in self.bounds if b.column == SYMBOL_COLUMN and b.operator == "=" for value in b.values
+        )
 
     @property
     def begin(self) -> datetime:

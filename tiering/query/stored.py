@@ -19,6 +19,9 @@ from tiering.lifecycle.lake import readable
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Tier
 from tiering.model.table_time import epoch_number, is_epoch, time_literal
+from tiering.model.trading import (
+    SYMBOL_COLUMN,
+)
 from tiering.policy.spans import EARLIEST
 from tiering.query.api import UNITS_HEATED_MAX, stored_view
 from tiering.query.engine import (
@@ -185,7 +188,7 @@ def read_lake_documents(
         return
     readable.require_all_readable(stores, cold, now)
     begins = [record.unit.begin for record in cold] if len(cold) <= UNITS_HEATED_MAX else []
-    stores.heat.touch(dataset.name, now, begins, texts.get("symbol", ()))
+    stores.heat.touch(dataset.name, now, begins, texts.get(SYMBOL_COLUMN, ()))
     wanted = (ID_COLUMN, RAW_COLUMN, dataset.time_column, *texts)
     columns = tuple(column for column in document_columns(dataset) if column.name in wanted)
     scan = DocumentScan(dataset, columns, _within(dataset, span), wants_exact=False)

@@ -36,6 +36,9 @@ from tiering.model import (
 )
 from tiering.model.table_time import off_clock
 from tiering.model.text import plural
+from tiering.model.trading import (
+    SYMBOL_COLUMN,
+)
 from tiering.policy.spans import LATEST, add, due, subtract, unit_of
 
 HOT_ABOVE, COLD_BELOW = 100.0, 10.0
@@ -385,7 +388,7 @@ class _Scorer:
         return self._decide(score, step, last, self._wanted(score, step))
 
     def hot_symbols(self, newest: datetime) -> tuple[PlacementScore, ...]:
-        if "symbol" not in self.dataset.key:
+        if SYMBOL_COLUMN not in self.dataset.key:
             return ()
         hottest = sorted(self.heat.symbols.items(), key=lambda item: (-item[1], item[0]))[:SYMBOLS_MAX]
         scores = [self.score(per_day, min(newest, self.now), None, None, symbol) for symbol, per_day in hottest]

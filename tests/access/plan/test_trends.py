@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tiering.query.plan.trends import PriceHour, SentimentHour, correlated, price_by_hour, sentiment_by_hour
+from tiering.access.plan.trends import PriceHour, SentimentHour, correlated, price_by_hour, sentiment_by_hour
 
 NINE = datetime(2024, 6, 19, 9, tzinfo=UTC)
 

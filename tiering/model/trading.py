@@ -1,0 +1,31 @@
+"""The names of the shipped trading policy that the engine treats specially. A policy need not have any of them."""
+
+from __future__ import annotations
+
+from tiering.model import Dataset
+
+BARS = "market_bars"
+"""A policy with this dataset is the trading platform's, for which cache warming and adoption are written."""
+
+PLATFORM_BARS, PLATFORM_MARKET = "index_bars", "CN"
+"""The dataset of the daily bars that are adopted from TradingAgents-CN, and their exchange."""
+
+USER_TABLES = ("user_activity", "user_configurations", "positions", "alert_triggers")
+"""Cache warming also reads these tables, which one script creates."""
+
+SYMBOL_COLUMN, MARKET_COLUMN = "symbol", "market"
+"""Reads are also counted by symbol. A bar's market determines its trading hours."""
+
+INDEX_DEFAULT = (SYMBOL_COLUMN, "session_id")
+"""The declared fields that are indexed if a dataset has no `index`, as they were before that key existed."""
+
+TRADING_SUITES = (
+    *("market_bars", "technical_indicators", "financial_statements", "user_activity", "audit_log"),
+    *("news", "social_posts", "social_sentiment"),
+    *("analysis_sessions", "analysis_results", "research_reports", "trading_signals"),
+)
+
+
+def has_trading_hours(dataset: Dataset) -> bool:
+    """Return whether a dataset is the shipped table of price bars, which gets no rows while exchanges are closed."""
+    return dataset.name == BARS and MARKET_COLUMN in dataset.key
