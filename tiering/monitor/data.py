@@ -5,32 +5,24 @@ from __future__ import annotations
 from collections.abc import Collection
 from datetime import datetime, timedelta
 
-from psycopg2 import sql
-from psycopg2.extensions import connection as Connection
-
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.stores.expiries import kept_units
-from tiering.model import Dataset, Form
 from tiering.model.backup import StoreName
-from tiering.model.document_time import time_field
-from tiering.model.table_time import off_clock, time_of
 from tiering.model.text import plural
 from tiering.model.trading import (
-    MARKET_COLUMN,
     PLATFORM_BARS,
     PLATFORM_MARKET,
-    has_trading_hours,
 )
 from tiering.model.watched import Sample, Series
+from tiering.monitor.hot_tiers import hot_tier_of
 from tiering.monitor.stores.units import quarantine_counts
 from tiering.originals.stores.ledger import followed_until
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.object_checks import list_damaged, list_repaired
-from tiering.stores.ledger.survey import paged
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import fetch, fetch_one, identifier
+from tiering.stores.postgres.connection import fetch
 
 
 def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tuple(StoreName)) -> Sample:
@@ -53,8 +45,8 @@ def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tup
     if until := can_follow and followed_until(stores):
         values[Series("follow_lag")] = max(0.0, (now - until).total_seconds())
     for dataset in stores.policies.datasets:
-        has_store = dataset.form is Form.TABLE or (dataset.form is Form.DOCUMENTS and stores.hot_documents.is_named)
-        if dataset.is_tiered and has_store and (newest := _newest(stores, dataset)) is not None:
+        hot_tier = hot_tier_of(stores, dataset)
+        if dataset.state == "moves" and hot_tier.is_configured() and (newest := hot_tier.newest_row()):
             values[Series("data_freshness", dataset.name)] = _age(*newest, now)
             if until and dataset.name == PLATFORM_BARS:  # a daily bar is dated at the start of its day
                 values[Series("platform_bar_age")] = _age(min(newest[0] + timedelta(days=1), now), PLATFORM_MARKET, now)
@@ -91,39 +83,6 @@ def collect_damage(stores: Stores) -> Sample:
 def collect_divergences(stores: Stores) -> Sample:
     """Compare the stores' high-water marks with the ledger. A divergence is recorded, so it lasts until reconciled."""
     return Sample({Series("divergences"): float(len(marks.notice(stores)))})
-
-
-def _newest(stores: Stores, dataset: Dataset) -> tuple[datetime, str] | None:
-    """Return the time and the market of a dataset's newest hot row."""
-    dataset = dataset.root  # a child's rows have their parent's time
-    if dataset.form is Form.DOCUMENTS:
-        at = stores.hot_documents.newest(dataset.hot_collection, time_field(dataset))
-        return (at, "") if at else None
-    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-        attached = [part.name for part in partitions.partitions(connection, dataset, partitions.hot_parent(dataset))]
-        found: tuple[datetime, str] | None = None
-        for name in reversed(
-            paged(connection, attached) if attached else partitions.existing(connection, [dataset.hot_table])
-        ):
-            is_late = name == partitions.late_partition(connection, dataset)
-            last = _last_row(connection, name, dataset)
-            found = max(filter(None, (found, last)), default=None)
-            if last and not is_late:
-                break
-    return found
-
-
-def _last_row(connection: Connection, table: str, dataset: Dataset) -> tuple[datetime, str] | None:
-    row = fetch_one(
-        connection,
-        sql.SQL("SELECT {ts}, {market}::text FROM {t} WHERE {dated} ORDER BY {ts} DESC LIMIT 1").format(
-            ts=sql.Identifier(dataset.time_column),
-            market=sql.Identifier(MARKET_COLUMN) if has_trading_hours(dataset) else sql.Literal(""),
-            t=identifier(table),
-            dated=partitions.is_dated(dataset),
-        ),
-    )
-    return (off_clock(dataset, at), row[1]) if row and (at := time_of(dataset, row[0])) else None
 
 
 def _age(newest: datetime, market: str, now: datetime) -> float:

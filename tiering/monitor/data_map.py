@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from datetime import datetime
-
 from tiering import errors
-from tiering.lifecycle import files
-from tiering.lifecycle.documents import locations
-from tiering.lifecycle.planning.survey import survey_hot_table
-from tiering.model import Dataset, Form, Residence, State, Tier
+from tiering.model import State
+from tiering.monitor.hot_tiers import hot_tier_of
 from tiering.monitor.plan.data_map import DatasetMap, overlay, to_units
 from tiering.monitor.stores.units import moved_units, when_hot
 from tiering.stores.ledger.kept_ranges import kept_ranges
@@ -29,9 +25,10 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
     datasets = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
     hot, failures = {}, dict[str, errors.TieringError]()
     for dataset in datasets:
+        hot_tier = hot_tier_of(stores, dataset)
         try:
-            if dataset.name not in failures and (dataset.form is not Form.DOCUMENTS or stores.hot_documents.is_named):
-                hot[dataset.name] = _survey(stores, dataset)
+            if dataset.name not in failures and hot_tier.is_configured():
+                hot[dataset.name] = hot_tier.survey()
         except errors.StoreUnavailable as exc:  # each further attempt would wait for its own timeout
             failures |= {other.name: exc for other in datasets if other.hot == dataset.hot and other.name not in hot}
         except errors.TieringError as exc:
@@ -42,7 +39,8 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
         for dataset in datasets:
             name, failure = dataset.name, failures.get(dataset.name)
             residences, newest = hot.get(name, ([], None))
-            moved = [] if dataset.form is Form.FILES and not failure else moved_units(connection, dataset)
+            is_complete = hot_tier_of(stores, dataset).surveys_moved_units and not failure
+            moved = [] if is_complete else moved_units(connection, dataset)
             # A table of ours is created by its first flow run.
             is_unused = isinstance(failure, errors.NotFound) and not moved and not dataset.table
             maps.append(
@@ -58,13 +56,3 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
                 )
             )
     return maps
-
-
-def _survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
-    """Run the part of `survey` that reads the hot store."""
-    if dataset.form is Form.FILES:
-        return files.survey(stores, dataset)
-    if dataset.form is Form.DOCUMENTS:
-        return locations.hot_units(stores, dataset)
-    hot, waiting, newest = survey_hot_table(stores, dataset)
-    return [*hot, *(Residence(unit, Tier.HOT, "", row_count=count) for unit, count in waiting)], newest

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tiering.lifecycle.plan.estimates import GIB, SHRINKS
-from tiering.model import Dataset, Form, Prices, Span, Tier, Transition
+from tiering.model import Dataset, Prices, Span, StorageClass, Tier, Transition
 from tiering.monitor.plan.data_map import TIERS, UNIT, DatasetMap, LifecycleStage, Units, unix_time
 from tiering.policy.spans import add, subtract
 
@@ -56,9 +56,10 @@ def forecast(maps: Iterable[DatasetMap], prices: Prices, now: datetime) -> list[
 
 def _costs(one: DatasetMap, prices: Prices, times: list[datetime]) -> list[list[float]]:
     """For each time, return a dataset's cost in each tier, and if it were all hot."""
-    dataset, now, is_files = one.dataset, times[0], one.dataset.form is Form.FILES
+    dataset, now = one.dataset, times[0]
     arrivals, row_bytes = _arrivals(one, now, times[-1]), _row_bytes(one)
-    units, hottest = np.concatenate((one.units, arrivals)), LifecycleStage.STANDARD if is_files else LifecycleStage.HOT
+    units = np.concatenate((one.units, arrivals))
+    hottest = LifecycleStage.of(dataset, Tier.HOT, StorageClass.STANDARD, is_compressed=False)
     rows, sizes, stages = units["rows"], units["bytes"].astype(float), units["stage"]
     by_end = np.argsort(units["end"], kind="stable")
     sorted_ends = units["end"][by_end]
@@ -70,9 +71,8 @@ def _costs(one: DatasetMap, prices: Prices, times: list[datetime]) -> list[list[
             (stages != LifecycleStage.HOT) | (units["end"] <= unix_time(begin)) | (units["begin"] >= unix_time(end))
         )
     may_expire = may_move & ~np.r_[one.is_held, np.full(len(arrivals), None in one.holds)]
-    hot_sizes = np.where(
-        is_files | (stages == LifecycleStage.HOT), sizes, np.maximum(sizes, rows * row_bytes[LifecycleStage.HOT])
-    )
+    has_hot_size = (stages == hottest) | (hottest >= LifecycleStage.STANDARD)  # an object keeps its size
+    hot_sizes = np.where(has_hot_size, sizes, np.maximum(sizes, rows * row_bytes[LifecycleStage.HOT]))
     per_byte = np.array([_price(prices, stage) for stage in LifecycleStage]) / GIB
     in_tier = np.array([[stage.tier(dataset) is tier for stage in LifecycleStage] for tier in TIERS])
     assert one.span

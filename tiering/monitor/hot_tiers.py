@@ -1,0 +1,118 @@
+"""Inspect the hot tier of a table, a collection or files. Read-only."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from datetime import datetime
+from typing import ClassVar
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+from typing_extensions import override
+
+from tiering.lifecycle import files
+from tiering.lifecycle.documents import locations
+from tiering.lifecycle.planning.survey import survey_hot_table
+from tiering.model import Dataset, Form, Residence, Tier
+from tiering.model.document_time import time_field
+from tiering.model.table_time import off_clock, time_of
+from tiering.model.trading import (
+    MARKET_COLUMN,
+    has_trading_hours,
+)
+from tiering.stores.ledger.survey import paged
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import fetch_one, identifier
+
+
+@dataclass(frozen=True)
+class HotTier(ABC):
+    """The store that a dataset is written to."""
+
+    stores: Stores
+    dataset: Dataset
+    surveys_moved_units: ClassVar[bool] = False
+
+    def is_configured(self) -> bool:
+        """Return whether the settings name the store."""
+        return True
+
+    @abstractmethod
+    def survey(self) -> tuple[list[Residence], datetime | None]:
+        """Return the units in the store, and the time of the newest row."""
+
+    def newest_row(self) -> tuple[datetime, str] | None:
+        """Return the time and the market of the newest row, if there is one."""
+        return None
+
+
+class _HotTableTier(HotTier):
+    @override
+    def survey(self) -> tuple[list[Residence], datetime | None]:
+        hot, waiting, newest = survey_hot_table(self.stores, self.dataset)
+        return [*hot, *(Residence(unit, Tier.HOT, "", row_count=count) for unit, count in waiting)], newest
+
+    @override
+    def newest_row(self) -> tuple[datetime, str] | None:
+        root = self.dataset.root  # a child's rows have their parent's time
+        newest: tuple[datetime, str] | None = None
+        with self.stores.hot.transaction("inspect", root.name, read_only=True) as connection:
+            attached = [part.name for part in partitions.partitions(connection, root, partitions.hot_parent(root))]
+            tables = paged(connection, attached) if attached else partitions.existing(connection, [root.hot_table])
+            for table in reversed(tables):
+                is_late = table == partitions.late_partition(connection, root)
+                last_row = _last_row(connection, table, root)
+                newest = max(filter(None, (newest, last_row)), default=None)
+                if last_row and not is_late:
+                    break
+        return newest
+
+
+class _HotDocumentTier(HotTier):
+    @override
+    def is_configured(self) -> bool:
+        return self.stores.hot_documents.is_named
+
+    @override
+    def survey(self) -> tuple[list[Residence], datetime | None]:
+        return locations.hot_units(self.stores, self.dataset)
+
+    @override
+    def newest_row(self) -> tuple[datetime, str] | None:
+        newest_at = self.stores.hot_documents.newest(self.dataset.hot_collection, time_field(self.dataset))
+        return (newest_at, "") if newest_at else None
+
+
+class _HotFileTier(HotTier):
+    surveys_moved_units = True
+
+    @override
+    def survey(self) -> tuple[list[Residence], datetime | None]:
+        return files.survey(self.stores, self.dataset)
+
+
+_HOT_TIERS: dict[Form, type[HotTier]] = {
+    Form.TABLE: _HotTableTier,
+    Form.DOCUMENTS: _HotDocumentTier,
+    Form.FILES: _HotFileTier,
+}
+
+
+def hot_tier_of(stores: Stores, dataset: Dataset) -> HotTier:
+    """Return the hot tier of a dataset."""
+    return _HOT_TIERS[dataset.form](stores, dataset)
+
+
+def _last_row(connection: Connection, table: str, dataset: Dataset) -> tuple[datetime, str] | None:
+    row = fetch_one(
+        connection,
+        sql.SQL("SELECT {ts}, {market}::text FROM {t} WHERE {dated} ORDER BY {ts} DESC LIMIT 1").format(
+            ts=sql.Identifier(dataset.time_column),
+            market=sql.Identifier(MARKET_COLUMN) if has_trading_hours(dataset) else sql.Literal(""),
+            t=identifier(table),
+            dated=partitions.is_dated(dataset),
+        ),
+    )
+    return (off_clock(dataset, at), row[1]) if row and (at := time_of(dataset, row[0])) else None
