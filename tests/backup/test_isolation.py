@@ -75,7 +75,7 @@ def started(world: ArchivedPostgres, data: Path) -> Iterator[str]:
 
 
 def side_copy(world: ArchivedPostgres, into: Path, to: str = "latest") -> str:
-    return world.backups.restore(RestoreRequest(to, str(into), datetime.now(UTC), is_side_copy=True))
+    return str(world.backups.restore(RestoreRequest(to, str(into), datetime.now(UTC), is_side_copy=True)))
 
 
 def digests(directory: Path) -> dict[Path, str]:

@@ -58,6 +58,30 @@ class RestoreRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class RestoreResult:
+    """The outcome of a restore. `str` gives its summary for the operator.
+
+    Attributes:
+        contents: describes what was restored, and from which backup.
+        directory_to_start: a data directory on which the operator has yet to start PostgreSQL.
+        previous_contents: where the directory that was at the destination is now.
+    """
+
+    contents: str
+    directory_to_start: Path | None = None
+    previous_contents: Path | None = None
+
+    def __str__(self) -> str:
+        summary = self.contents
+        if self.directory_to_start:
+            summary += f". Start PostgreSQL on {self.directory_to_start}: "
+            summary += "it opens only after it has reached this target"
+        if self.previous_contents:
+            summary += f"; the previous contents are in {self.previous_contents}"
+        return summary
+
+
+@dataclass(frozen=True, slots=True)
 class RestoredStore:
     """A store that was restored to running scratch servers.
 
@@ -127,8 +151,8 @@ class StoreBackups(ABC):
         """
 
     @abstractmethod
-    def restore(self, request: RestoreRequest) -> str:
-        """Restore exactly to the recovery target, and return a summary.
+    def restore(self, request: RestoreRequest) -> RestoreResult:
+        """Restore exactly to the recovery target.
 
         Raises:
             BadArgument: `to` is not a recovery target.
@@ -138,7 +162,7 @@ class StoreBackups(ABC):
             AlreadyExists: the destination directory is not empty.
         """
 
-    def recover(self, at: datetime, place: str, *, is_approved: bool) -> str:
+    def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
         """Restore to a point in time as one step of a recovery. With approval, `place` need not be empty."""
         return self.restore(RestoreRequest(at.isoformat(), place, at, is_approved))
 
@@ -250,7 +274,6 @@ def refuse_side_copy(store: StoreName, source: str) -> PermanentError:
     return PermanentError("archive", f"{store}/{source}", cause, hint)
 
 
-def move_aside(directory: Path) -> str:
-    """Rename a directory to `<name>.before-<time>`, and return a remark about it for the summary."""
-    kept = directory.rename(f"{directory}.before-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
-    return f"; the previous contents are in {kept}"
+def move_aside(directory: Path) -> Path:
+    """Rename a directory to `<name>.before-<time>`, and return that path."""
+    return directory.rename(f"{directory}.before-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")

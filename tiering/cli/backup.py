@@ -299,7 +299,7 @@ def restore(
         is_side_copy = not api.is_configured_server(store, place)
         request = RestoreRequest(to, place, datetime.now(UTC), overwrite, backup_id, advance, is_side_copy)
         backups = api.backups_of(catalogue, store, source, settings.scratch_dir)
-        done = replace(backups, timeline=timeline, cluster=cluster).restore(request)
+        done = str(replace(backups, timeline=timeline, cluster=cluster).restore(request))
     table = output.record("restored", {"store": store, "result": done})
     output.emit({"restored": store, "source": source, "to": to, "what": done}, as_json, table)
 

@@ -199,12 +199,14 @@ class RecoveryRun:
         (backups, place), at = self._chosen[source], self._plan.at
         try:
             if self._plan.is_side_copy:
-                text = backups.restore(RestoreRequest(at.isoformat(), place, at, self._is_approved, is_side_copy=True))
+                request = RestoreRequest(at.isoformat(), place, at, self._is_approved, is_side_copy=True)
+                result = backups.restore(request)
             else:
-                text = backups.recover(at, place, is_approved=self._is_approved)
+                result = backups.recover(at, place, is_approved=self._is_approved)
+            text = str(result)
             if self._live and self._live.stack and backups.store is StoreName.POSTGRESQL:
                 return_to_service.start_postgres(self._live.stack)
-                text = f"{return_to_service.without_start_hint(text)}; the embedded server is running on it"
+                text = f"{replace(result, directory_to_start=None)}; the embedded server is running on it"
             is_good = True
         except errors.TieringError as exc:
             text, is_good = f"FAILED: {exc}", False

@@ -6,7 +6,6 @@ Only destinations that are the configured stores are live. A restore to any othe
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -72,11 +71,6 @@ def start_postgres(directory: Path) -> None:
     stack = Stack(directory, {"postgres"})
     restored.adopt_postgres(stack, directory / "postgres")
     stack.restart("postgres")
-
-
-def without_start_hint(summary: str) -> str:
-    """Remove the advice to start the server from the summary of a PostgreSQL restore."""
-    return re.sub(r"\. Start PostgreSQL on .*?(?=; the previous contents|$)", "", summary)
 
 
 def find_live(chosen: Sequence[tuple[StoreBackups, str]]) -> LiveDestinations | None:

@@ -8,6 +8,7 @@ import re
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path, PurePosixPath
 from urllib.parse import quote
@@ -20,7 +21,15 @@ from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.files.restore import check, restore
 from tiering.backup.files.take import SnapshotSources
 from tiering.backup.files.take import backup as take_backup
-from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, StoreBackups, move_aside
+from tiering.backup.interface import (
+    LATEST,
+    Details,
+    RestoredStore,
+    RestoreRequest,
+    RestoreResult,
+    StoreBackups,
+    move_aside,
+)
 from tiering.backup.stores.configuration import postgres_settings, redis_settings
 from tiering.errors import HeldError, PolicyError, VerificationError
 from tiering.launch import PROJECT
@@ -82,24 +91,27 @@ class FileBackups(StoreBackups):
         return details
 
     @override
-    def restore(self, request: RestoreRequest) -> str:
+    def restore(self, request: RestoreRequest) -> RestoreResult:
         at = None if request.to == LATEST else parse_instant(request.to)
         backup = (self.catalogue.entry(request.backup_id) if request.backup_id else self.newest(at)).backup
         done = restore(self.catalogue.vault, backup, Path(request.into), progress=request.progress)
         text = f"{plural(done.files, 'file')} as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC, from {backup.backup_id}"
         skipped = ", ".join(done.left_out[:5])
-        return f"{text}; skipped symbolic links that point outside the directory: {skipped}" if skipped else text
+        if skipped:
+            text += f"; skipped symbolic links that point outside the directory: {skipped}"
+        return RestoreResult(text)
 
     @override
-    def recover(self, at: datetime, place: str, *, is_approved: bool) -> str:
+    def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
         """An existing directory is moved aside, not overwritten."""
-        backup_id, remark = self.newest(at).backup.backup_id, ""
+        backup_id, previous_contents = self.newest(at).backup.backup_id, None
         if occupant := self.occupant(place):
             if not is_approved:
                 hint = "Choose an empty directory, or approve replacing this one."
                 raise HeldError("recover", place, f"it is {occupant}", hint)
-            remark = move_aside(Path(place))
-        return self.restore(RestoreRequest(LATEST, place, at, backup_id=backup_id)) + remark
+            previous_contents = move_aside(Path(place))
+        result = self.restore(RestoreRequest(LATEST, place, at, backup_id=backup_id))
+        return replace(result, previous_contents=previous_contents)
 
     @override
     def occupant(self, place: str) -> str:

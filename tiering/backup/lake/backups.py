@@ -13,7 +13,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, StoreBackups
+from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.lake.restore import check_tables, restore
 from tiering.backup.lake.take import backup as take_backup
 from tiering.backup.lake.take import inventory
@@ -64,20 +64,20 @@ class LakeBackups(StoreBackups):
         return details
 
     @override
-    def restore(self, request: RestoreRequest) -> str:
+    def restore(self, request: RestoreRequest) -> RestoreResult:
         """Objects that already exist in another object store are kept; a restore in place validates them."""
         if request.into == IN_PLACE:
-            return self._restore_in_place(load_settings(), request)
+            return RestoreResult(self._restore_in_place(load_settings(), request))
         endpoint = _endpoint(request.into)
         backup = self.newest(request.now if request.to == LATEST else parse_instant(request.to)).backup
         if (occupant := self.occupant(request.into)) and not request.is_approved:
             hint = "Choose an empty object store, or approve writing to this one."
             raise HeldError("recover", self.redact(request.into), occupant, hint)
         done = upload(self.catalogue.vault, backup, _buckets(backup, endpoint), progress=request.progress)
-        return f"{done}, as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC"
+        return RestoreResult(f"{done}, as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC")
 
     @override
-    def recover(self, at: datetime, place: str, *, is_approved: bool) -> str:
+    def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
         """In place, a lost bucket is filled from the inventory, and whatever else can be found is restored."""
         if place != IN_PLACE:
             return super().recover(at, place, is_approved=is_approved)
@@ -87,7 +87,7 @@ class LakeBackups(StoreBackups):
         lost = {role: buckets[role] for role in find_lost_buckets(inventory(vault, backup)[1], buckets)}
         done = upload(vault, backup, lost)
         text = self._restore_in_place(settings, RestoreRequest(LATEST, place, at, is_approved), may_lack=True)
-        return f"{done} as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC; {text}" if done.objects else text
+        return RestoreResult(f"{done} as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC; {text}" if done.objects else text)
 
     def _restore_in_place(self, settings: Settings, request: RestoreRequest, *, may_lack: bool = False) -> str:
         if request.to != LATEST:

@@ -15,7 +15,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.interface import Details, RestoredStore, RestoreRequest, StoreBackups
+from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.mongo import standalone
 from tiering.backup.mongo.restore import reach_of, restore
 from tiering.backup.mongo.standalone import is_standalone
@@ -110,7 +110,7 @@ class MongoBackups(StoreBackups):
         return details
 
     @override
-    def restore(self, request: RestoreRequest) -> str:
+    def restore(self, request: RestoreRequest) -> RestoreResult:
         done = restore(
             self.catalogue, request.to, SecretStr(request.into), now=request.now, source=self.source,
             is_approved=request.is_approved, backup_id=request.backup_id, timeline=self.timeline,
@@ -118,11 +118,13 @@ class MongoBackups(StoreBackups):
         )  # fmt: skip
         documents, entries = plural(done.documents, "document"), plural(done.entries, "oplog entry", "oplog entries")
         if is_standalone(self.catalogue.entry(done.backup_id).backup):
-            return f"{documents} from {done.backup_id}, which has no oplog; every document was read back"
-        return f"{documents} as of {done.at}, from {done.backup_id} and {entries}; every document was read back"
+            return RestoreResult(f"{documents} from {done.backup_id}, which has no oplog; every document was read back")
+        return RestoreResult(
+            f"{documents} as of {done.at}, from {done.backup_id} and {entries}; every document was read back"
+        )
 
     @override
-    def recover(self, at: datetime, place: str, *, is_approved: bool) -> str:
+    def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
         return self.restore(RestoreRequest(self._target(at), place, at, is_approved))
 
     def _target(self, at: datetime) -> str:

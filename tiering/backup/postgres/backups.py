@@ -14,7 +14,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.interface import Details, RestoredStore, RestoreRequest, StoreBackups, move_aside
+from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups, move_aside
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.timelines import EARLIEST, Timelines
 from tiering.backup.plan.wal import (
@@ -109,19 +109,19 @@ class PostgresBackups(StoreBackups):
         return details
 
     @override
-    def restore(self, request: RestoreRequest) -> str:
+    def restore(self, request: RestoreRequest) -> RestoreResult:
         purpose = RestorePurpose.SIDE_COPY if request.is_side_copy else RestorePurpose.PRIMARY
         restored = restore(
             self.catalogue, parse_target(request.to, timeline=self._number()), Path(request.into), self.source,
             _tools(), purpose=purpose, incarnation=self.cluster, backup_id=request.backup_id,
             progress=request.progress,
         )  # fmt: skip
-        return self._summary(restored)
+        return self._result(restored)
 
     @override
-    def recover(self, at: datetime, place: str, *, is_approved: bool) -> str:
+    def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
         """An existing directory is moved aside, not deleted. One with a running server is refused."""
-        occupant, remarks = self.occupant(place), list[str]()
+        occupant, moved_aside = self.occupant(place), list[Path]()
         if occupant and (not is_approved or "running" in occupant):
             hint = "Stop the server first." if is_approved else "Replacing it requires approval."
             raise HeldError("recover", place, occupant, hint)
@@ -133,10 +133,10 @@ class PostgresBackups(StoreBackups):
             _tools(),
             purpose=RestorePurpose.PRIMARY,
             incarnation=self.choose_cluster(at),
-            vacate=(lambda: remarks.append(move_aside(Path(place)))) if occupant else None,
+            vacate=(lambda: moved_aside.append(move_aside(Path(place)))) if occupant else None,
         )
         mark_as_replacement(restored.directory)
-        return self._summary(restored) + "".join(remarks)
+        return self._result(restored, *moved_aside)
 
     @override
     def occupant(self, place: str) -> str:
@@ -269,14 +269,13 @@ class PostgresBackups(StoreBackups):
     def _followed_cluster(self) -> str:
         return self.cluster or find_primary(self.catalogue, self.store, self.source)
 
-    def _summary(self, restored: RestoredDirectory) -> str:
+    def _result(self, restored: RestoredDirectory, previous_contents: Path | None = None) -> RestoreResult:
         remarks = [f"the tablespace at {location} is restored in pg_tblspc" for location in restored.tablespaces]
         if has_several_clusters(self.catalogue, self.source):
             backup = restored.moment.links[-1]
             version = int(str(backup.facts["server_version"])) // 10_000
             remarks.append(f"this is cluster {backup.incarnation}, of PostgreSQL {version}")
-        start = f"Start PostgreSQL on {restored.directory}: it opens only after it has reached this target"
-        return f"{'; '.join([str(restored.moment), *remarks])}. {start}"
+        return RestoreResult("; ".join([str(restored.moment), *remarks]), restored.directory, previous_contents)
 
     def _scratch(self) -> LocalScratchPostgres:
         return LocalScratchPostgres(self.scratch_dir, find_programs)

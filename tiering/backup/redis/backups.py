@@ -12,7 +12,15 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, StoreBackups, read_back
+from tiering.backup.interface import (
+    LATEST,
+    Details,
+    RestoredStore,
+    RestoreRequest,
+    RestoreResult,
+    StoreBackups,
+    read_back,
+)
 from tiering.backup.redis.restore import Servers, check_map, load, restore
 from tiering.backup.redis.take import backup as take_backup
 from tiering.backup.redis.take import moment_of, parts_of, snapshot_at
@@ -59,7 +67,7 @@ class RedisBackups(StoreBackups):
         return details
 
     @override
-    def restore(self, request: RestoreRequest) -> str:
+    def restore(self, request: RestoreRequest) -> RestoreResult:
         if request.backup_id is not None:
             backup = self.catalogue.entry(request.backup_id).backup
         elif request.to == LATEST:
@@ -70,7 +78,9 @@ class RedisBackups(StoreBackups):
             self.catalogue, backup, SecretStr(request.into), self.scratch_servers, is_approved=request.is_approved,
             scratch=self.scratch_dir, progress=request.progress,
         )  # fmt: skip
-        return f"{plural(keys, 'key')} as of {moment_of(backup):%Y-%m-%d %H:%M:%S} UTC, from {backup.backup_id}"
+        return RestoreResult(
+            f"{plural(keys, 'key')} as of {moment_of(backup):%Y-%m-%d %H:%M:%S} UTC, from {backup.backup_id}"
+        )
 
     @override
     def occupant(self, place: str) -> str:

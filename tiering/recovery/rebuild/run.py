@@ -198,10 +198,10 @@ class _RebuildRun:
         report, backups = self.machine.report, self.machine.backups(step.store)
         report(step.name, f"restoring to {as_text(step.at)}")
         with restored.new_postgres(self.stack) as data:
-            text = backups.restore(self._request(step, str(data)))
+            text = backups.restore(self._request(step, str(data))).contents
             mark_as_replacement(data)
             report(step.name, "replaying the WAL")
-            self._record(step, return_to_service.without_start_hint(text))
+            self._record(step, text)
         report(step.name, f"restored {self.journal.details[step.name]}")
 
     def _restore(self, step: RebuildStep, settings: Settings) -> str:
@@ -214,10 +214,10 @@ class _RebuildRun:
                 return "by the interrupted run"  # it was empty, and is filled by one rename
             case StoreName.APPLICATION_DATA:
                 with restored.replacing(Path(step.destination)) as new:
-                    return backups.restore(self._request(step, str(new)))
+                    return backups.restore(self._request(step, str(new))).contents
         request = self._request(step, sources_of(settings, step.store)[step.source].get_secret_value())
         try:
-            return backups.restore(request)
+            return backups.restore(request).contents
         except (errors.PermanentError, errors.VerificationError) as exc:
             if step.store is StoreName.REDIS:
                 self.journal.warnings.append(f"Redis is not restored, so the cache starts empty: {exc}")
@@ -227,7 +227,7 @@ class _RebuildRun:
             # The oplog after a gap cannot be applied, but that must not cost what precedes the gap.
             newest = backups.newest().backup
             reach = reach_of(newest, self.machine.catalogue.logs(step.store, step.source, newest.incarnation))
-            text = backups.restore(replace(request, to=str(reach.preceding)))
+            text = backups.restore(replace(request, to=str(reach.preceding))).contents
             self.journal.warnings.append(f"{step.name} is not at its latest point, because {exc.cause}: it has {text}")
             return text
 
