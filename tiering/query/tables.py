@@ -19,11 +19,11 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.schema.columns import aligner, warm_columns
 from tiering.model import Column, Kind, Tier
-from tiering.policy.spans import joined, overlaps
 from tiering.query import summaries
 from tiering.query.defaults import warn_of_unknown
 from tiering.query.engine import DatasetScan, Progress, define_view, fill, single_threaded
 from tiering.query.lake import open_files
+from tiering.query.plan.partitions import PartitionRange, choose_partitions
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import homes as homes_of
 from tiering.stores.ledger.survey import paged
@@ -58,14 +58,8 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
     with single_threaded(engine), stores.hot.snapshot("query", name) as hot:
         require_every_row(hot, scan.dataset)
         late = [p for p in [partitions.late_partition(hot, scan.dataset)] if partitions.exists(hot, p)]
-        attached = [
-            p
-            for p in partitions.partitions(hot, scan.dataset, partitions.hot_parent(scan.dataset))
-            if p.begin is not None
-        ]
-        sealed = [
-            p for p in partitions.partitions(hot, scan.dataset, partitions.sealed_parent(name)) if p.begin is not None
-        ]
+        attached = _bounded_partitions(hot, scan, partitions.hot_parent(scan.dataset))
+        sealed = _bounded_partitions(hot, scan, partitions.sealed_parent(name))
         # The warm snapshot must be taken after the hot one, which the queries above have established.
         with nullcontext(hot) if stores.is_one_database else stores.warm.snapshot("query", name) as warm:
             if position is not None:
@@ -73,34 +67,41 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
             copies = {copy.unit: copy.as_warm for copy in list_copies(warm, name)}
             # Prefer a rehydrated copy of the same generation: it has the same rows and is faster than the file.
             records = [copies.get(r.unit, r) for r in homes_of(warm, name) if r.tier is not Tier.EXPIRED]
-            gone = joined((record.unit.begin, record.unit.end) for record in records)
-            away = joined([*gone, *((p.begin, p.end) for p in sealed if p.begin and p.end)])
-            if scan.dataset.table:  # the owner may have created a partition again, whose rows are then late rows
-                late += [p.name for p in attached if p.begin and p.end and overlaps(p.begin, p.end, away)]
+            units = (record.unit for record in records)
+            choice = choose_partitions(attached, sealed, units, scan.overlaps, is_owners_table=bool(scan.dataset.table))
+            late += choice.late
             reader = _PlaceReader(engine, hot, scan, "late", progress)
-            end = max((end for _, end in away), default=None)
-            newer = reader.fill(reader.overriding(list(_late_rows(hot, scan, late)), end))
+            hiding_rows = reader.fill(reader.overriding(list(_late_rows(hot, scan, late)), choice.departed_until))
             partitions.require_not_rewritten(hot, [*late, scan.dataset.hot_table, scan.dataset.root.hot_table])
-            parts = [p for p in attached if scan.overlaps(p.begin, p.end) and p.name not in late]
-            doubled = {p.name for p in parts if p.begin and p.end and overlaps(p.begin, p.end, gone)}
-            once = paged(hot, [p.name for p in parts if p.name not in doubled])
+            hot_tables = paged(hot, choice.hot)
             reader = replace(reader, place="hot")
-            reader.fill(reader.matching([identifier(part) for part in once]))
-            twice = [p for p in parts if p.name in doubled] + [p for p in sealed if scan.overlaps(p.begin, p.end)]
-            relations = _sealed_rows(hot, scan, paged(hot, [p.name for p in twice]), doubled)
+            reader.fill(reader.matching([identifier(table) for table in hot_tables]))
+            leaving_tables = [*choice.moved, *choice.sealed]
+            relations = _sealed_rows(hot, scan, paged(hot, leaving_tables), set(choice.moved))
             reader = replace(reader, place="sealed")
-            newer += reader.fill(reader.rows(relations, scan.columns, [bound.as_sql() for bound in scan.bounds]))
-            partitions.require_not_rewritten(hot, [*once, *(p.name for p in twice)])
-            homes = [r for r in records if r.tier is Tier.WARM and scan.overlaps(r.unit.begin, r.unit.end)]
-            _fill_warm(stores, _PlaceReader(engine, warm, scan, "warm", progress), homes, may_be_hidden=newer > 0)
-            partitions.require_not_rewritten(warm, [record.location for record in homes])
-    cold = [r for r in records if r.tier is Tier.COLD and scan.overlaps(r.unit.begin, r.unit.end)]
+            hiding_rows += reader.fill(reader.rows(relations, scan.columns, [bound.as_sql() for bound in scan.bounds]))
+            partitions.require_not_rewritten(hot, [*hot_tables, *leaving_tables])
+            matching_records = [record for record in records if scan.overlaps(record.unit.begin, record.unit.end)]
+            warm_records = [record for record in matching_records if record.tier is Tier.WARM]
+            reader = replace(reader, connection=warm, place="warm")
+            _fill_warm(stores, reader, warm_records, may_be_hidden=hiding_rows > 0)
+            partitions.require_not_rewritten(warm, [record.location for record in warm_records])
+    cold = [record for record in matching_records if record.tier is Tier.COLD]
     if scan.now:
         readable.require_all_readable(stores, cold, scan.now)
     define_view(engine, scan, *open_files(engine, stores, scan, cold))
     warn_of_unknown(engine, scan)
     progress("cold files", len(cold))
-    return [p.begin for p in parts if p.begin] + [record.unit.begin for record in [*homes, *cold]]
+    return choice.attached_begins + [record.unit.begin for record in [*warm_records, *cold]]
+
+
+def _bounded_partitions(hot: Connection, scan: DatasetScan, parent: str) -> list[PartitionRange]:
+    """List the partitions of a table, except the default one."""
+    return [
+        PartitionRange(partition.name, partition.begin, partition.end)
+        for partition in partitions.partitions(hot, scan.dataset, parent)
+        if partition.begin and partition.end
+    ]
 
 
 def _late_rows(hot: Connection, scan: DatasetScan, late: Sequence[str]) -> Iterator[sql.Composable]:

@@ -1,0 +1,66 @@
+"""Choose how a query reads each partition of a hot table, so that every row is seen exactly once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from tiering.model import Unit
+from tiering.policy.spans import joined, overlaps
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionRange:
+    """A partition and its bounds."""
+
+    name: str
+    begin: datetime
+    end: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionChoice:
+    """The partitions that a query reads, each in one list.
+
+    Attributes:
+        late: the owner created them again for ranges that had left, so they hold late rows.
+        hot: they hold the only copy of their rows.
+        moved: attached in the hot snapshot, but moved in the ledger's, which is later. They are read as sealed ones.
+        sealed: they are leaving, and hide any copy of their rows in another tier.
+        departed_until: the end of the last sealed or moved range. No row after it can hide another.
+        attached_begins: the start of each partition in `hot` and `moved`.
+    """
+
+    late: list[str]
+    hot: list[str]
+    moved: list[str]
+    sealed: list[str]
+    departed_until: datetime | None
+    attached_begins: list[datetime]
+
+
+def choose_partitions(
+    attached: Sequence[PartitionRange],
+    sealed: Sequence[PartitionRange],
+    moved_units: Iterable[Unit],
+    may_match: Callable[[datetime, datetime], bool],
+    *,
+    is_owners_table: bool,
+) -> PartitionChoice:
+    """Classify the partitions of the hot snapshot. `may_match` says whether a range can have rows of the query."""
+    moved_ranges = joined((unit.begin, unit.end) for unit in moved_units)
+    departed_ranges = joined([*moved_ranges, *((partition.begin, partition.end) for partition in sealed)])
+    late, hot, moved, attached_begins = [], [], [], []
+    for partition in attached:
+        if is_owners_table and overlaps(partition.begin, partition.end, departed_ranges):
+            late.append(partition.name)
+        elif may_match(partition.begin, partition.end):
+            attached_begins.append(partition.begin)
+            if overlaps(partition.begin, partition.end, moved_ranges):
+                moved.append(partition.name)
+            else:
+                hot.append(partition.name)
+    matching_sealed = [partition.name for partition in sealed if may_match(partition.begin, partition.end)]
+    departed_until = max((end for _, end in departed_ranges), default=None)
+    return PartitionChoice(late, hot, moved, matching_sealed, departed_until, attached_begins)
