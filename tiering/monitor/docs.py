@@ -8,22 +8,19 @@ from __future__ import annotations
 
 import importlib.util
 import json
-from collections.abc import Iterable, Mapping, Sequence
+import math
+from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import UTC
 from pathlib import Path
-from urllib.parse import parse_qsl, quote, unquote, urlencode
+from urllib.parse import parse_qsl, unquote, urlencode
 
 from tiering import errors
 from tiering.context import load_policies
 from tiering.lifecycle.checkpoints import data_docs
-from tiering.lifecycle.checkpoints.data_docs import PageSection
-from tiering.lifecycle.checkpoints.markup import table, text, write
 from tiering.lifecycle.integrity import validation_results
-from tiering.model.text import plural
+from tiering.monitor.pages.rendering import render_multiline
 from tiering.monitor.plan.docs_style import STYLE
 from tiering.stores.ledger import validations
-from tiering.stores.ledger.validations import ResultRecord
 from tiering.stores.postgres.connection import Postgres
 from tiering.suite_files import load_suite
 
@@ -88,129 +85,47 @@ class DataDocs:
         page = max(int(number), 1) if number.isdecimal() and len(number) < 10 else 1
         with self.ledger.transaction("list", "validation results", read_only=True) as connection:
             counts = validations.count_results(connection)
-            listed = validations.list_results(
+            records = validations.list_results(
                 connection, dataset, only_failed=only_failed, limit=PAGE_ROWS, offset=(page - 1) * PAGE_ROWS
             )
         total = sum(pair[only_failed] for name, pair in counts.items() if dataset in (None, name))
 
-        def to(label: str, **changed: object) -> str:
-            wanted = {"dataset": dataset, "show": "failed" if only_failed else None} | changed
-            return _link(f"{root}?{urlencode({key: value for key, value in wanted.items() if value})}", label)
+        def url_with(**changed: object) -> str:
+            parameters = {"dataset": dataset, "show": "failed" if only_failed else None} | changed
+            return f"{root}?{urlencode({key: value for key, value in parameters.items() if value})}"
 
-        pages = [
-            *([to("Previous", page=page - 1)] if page > 1 else []),
-            f"Page {page:,} of {max(-(-total // PAGE_ROWS), 1):,}, {plural(total, 'result')}",
-            *([to("Next", page=page + 1)] if page * PAGE_ROWS < total else []),
-        ]
-        body = _listing(root, listed) if listed else "<p>No results. A checkpoint stores one when a unit moves.</p>"
-        names = [to(name, dataset=name) + _failures(failed) for name, (_, failed) in sorted(counts.items())]
-        side = _menu("Show", [to("All", show=None), to("Failed Only", show="failed")])
-        side += _menu("Datasets", [to("All", dataset=None), *names])
-        title = f"Validation Results of {dataset}" if dataset else "Validation Results"
-        return _page(root, "Data Docs", title, side, [PageSection(title, f"{body}<p>{' · '.join(pages)}</p>")])
+        return render_multiline(
+            "docs_index.html",
+            root=root,
+            sections=(),
+            dataset=dataset,
+            counts=counts,
+            records=records,
+            total=total,
+            page=page,
+            page_count=max(math.ceil(total / PAGE_ROWS), 1),
+            url_with=url_with,
+        )
 
     def _suite(self, root: str, name: str) -> str:
         dataset = load_policies(self.policy_file).dataset(name)
         if dataset is None:
             raise errors.NotFound("show the suite of", name, "the policy file has no such dataset")
         suite = load_suite(dataset)
-        overview = [
-            f"<p><b>Expectation Suite Name:</b> {text(suite.name)}</p>",
-            f"<p>The suite of {text(name)} currently contains {plural(len(suite.expectations), 'expectation')}. "
-            "Checkpoints add their own, for the row count, the key and the time range of a unit.</p>",
-            *(f"<h6>Notes</h6><p>{write(note)}</p>" for note in suite.notes),
-        ]
-        expectations = data_docs.render_expectations(one.to_json() for one in suite.expectations)
-        sections = [PageSection("Overview", "".join(overview)), *expectations]
-        side = _menu("Actions", [_link(root + validation_results.index_of(name), "Validation Results")])
-        return _page(root, "Expectation Suite", f"Expectations / {suite.name}", side + _contents(sections), sections)
+        sections = list(data_docs.render_expectations(expectation.to_json() for expectation in suite.expectations))
+        return render_multiline("docs_suite.html", root=root, sections=sections, dataset=name, suite=suite)
 
 
 def _result_page(root: str, stored: validation_results.StoredResult, only_failed: bool) -> str:
-    record, validation = stored.record, stored.validation
-    notes = [_WITHOUT_SAMPLES[stored.samples]] if stored.samples in _WITHOUT_SAMPLES else []
-    if omitted := validation["meta"].get("results_omitted"):
-        notes.append(f"This result was too large to store whole: it omits {plural(omitted, 'expectation')}.")
-    if record.outcome == "quarantined":
-        notes.append(f"Correct the rows or the suite, and run <code>tiering release {text(record.unit)}</code>.")
-    overview = [
-        f"<p><b>Expectation Suite:</b> {_suite_link(root, record)}</p>",
-        f"<p><b>Data asset:</b> {text(record.unit)}, checked for {text(record.transition)} at {_time(record)}</p>",
-        f"<p><b>Status:</b> {_status(record)}</p>",
-        *(f'<p class="note">{note}</p>' for note in notes),
-        data_docs.render_overview(validation),
-    ]
-    shown = [result for result in validation["results"] if not (only_failed and result["success"])]
-    sections = [PageSection("Overview", "".join(overview)), *data_docs.render_results(shown)]
-    here = root + validation_results.page_of(record.unit, record.transition)
-    actions = {"": "Show All", "?show=failed": "Failed Only", "?format=json": "JSON"}
-    side = _menu("Actions", [_link(here + query, label) for query, label in actions.items()])
-    others = [
-        _link(root + validation_results.page_of(one.unit, one.transition), one.transition) for one in stored.of_unit
-    ]
-    side += _menu("Checkpoints of This Unit", others) if len(others) > 1 else ""
-    title = f"Validations / {record.unit} / {record.transition}"
-    return _page(root, "Expectation Validation Result", title, side + _contents(sections), sections)
-
-
-def _listing(root: str, listed: Iterable[ResultRecord]) -> str:
-    rows = (
-        (
-            _status(one),
-            _link(root + validation_results.page_of(one.unit, one.transition), one.unit),
-            text(one.transition),
-            _time(one),
-            _suite_link(root, one),
-            f"{one.expectations - one.failures} of {one.expectations}",
-        )
-        for one in listed
+    results = [result for result in stored.validation["results"] if not (only_failed and result["success"])]
+    return render_multiline(
+        "docs_result.html",
+        root=root,
+        stored=stored,
+        samples_note=_WITHOUT_SAMPLES.get(stored.samples),
+        statistics=data_docs.render_overview(stored.validation),
+        sections=list(data_docs.render_results(results)),
     )
-    return table(("Status", "Unit", "Transition", "Run Time", "Expectation Suite", "Expectations Met"), rows, "wide")
-
-
-def _status(record: ResultRecord) -> str:
-    if record.outcome == "passed":
-        more = f" with {plural(record.failures, 'warning')}" if record.failures else ""
-        return f'<span class="passed"><i class="fas fa-check-circle"></i> Succeeded{more}</span>'
-    more = "" if record.outcome == "failed" else f", {record.outcome}"
-    return f'<span class="{record.outcome}"><i class="fas fa-times"></i> Failed{more}</span>'
-
-
-def _time(record: ResultRecord) -> str:
-    return f"{record.checked_at.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
-
-
-def _suite_link(root: str, record: ResultRecord) -> str:
-    return _link(f"{root}expectations/{quote(record.dataset)}", record.suite or record.dataset)
-
-
-def _link(url: str, label: str) -> str:
-    return f'<a href="{text(url)}">{text(label)}</a>'
-
-
-def _failures(count: int) -> str:
-    return f' <span class="badge badge-danger">{count:,}</span>' if count else ""
-
-
-def _menu(title: str, items: Iterable[str]) -> str:
-    return f"<h6>{title}</h6><ul>{''.join(f'<li>{item}</li>' for item in items)}</ul>"
-
-
-def _contents(sections: Sequence[PageSection]) -> str:
-    items = (_link(f"#section-{at}", one.title) + _failures(one.failures) for at, one in enumerate(sections))
-    return _menu("Table of Contents", items)
-
-
-def _page(root: str, kind: str, title: str, side: str, sections: Sequence[PageSection]) -> str:
-    main = "".join(
-        f'<section id="section-{at}"><h2>{text(one.title)}</h2>{one.body}</section>' for at, one in enumerate(sections)
-    )
-    return f"""<!DOCTYPE html><html lang="en"><head><meta charset="utf-8">
-<meta name="viewport" content="width=device-width,initial-scale=1"><title>{text(title)}</title>
-<link rel="stylesheet" href="{root}static/style.css"><link rel="icon" href="{root}static/logo.png"></head><body>
-<header><img src="{root}static/logo.png" alt="Great Expectations">{_link(root, "Home")}<span>/ {text(title)}</span>
-{_link(f"{root}../", "Monitor")}</header>
-<div class="page"><nav><h1>{kind}</h1>{side}</nav><main>{main}</main></div></body></html>"""
 
 
 def _read_shipped(name: str) -> bytes:

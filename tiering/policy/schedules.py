@@ -114,7 +114,10 @@ def _every(count: int, unit: str, at: PolicyKey) -> str:
 
 
 def _cron(words: list[str], at: PolicyKey) -> str:
-    """Require five standard fields that match at least one date."""
+    """Require five standard fields that match at least one date.
+
+    Libraries accept expressions on which they disagree: `0 5-5 * * *` is daily for cronsim, and hourly for Prefect.
+    """
     text = " ".join(words)
     if len(words) != len(_FIELDS):
         hint = f"A cron expression has five: {', '.join(noun for noun, _, _ in _FIELDS)}."

@@ -10,7 +10,7 @@ from markupsafe import Markup
 
 from tiering.lifecycle.integrity import validation_results
 from tiering.manual import resolve_citations
-from tiering.model.text import format_bytes, one_line, plural, significant
+from tiering.model.text import format_bytes, lines, one_line, plural, significant
 from tiering.monitor.plan.data_map import TIERS
 from tiering.monitor.plan.metrics import shown, shown_seconds
 
@@ -18,6 +18,15 @@ from tiering.monitor.plan.metrics import shown, shown_seconds
 def render(template: str, **values: object) -> str:
     """Render a file of `templates/`."""
     return _ENVIRONMENT.get_template(template).render(values)
+
+
+def render_multiline(template: str, **values: object) -> str:
+    """Like `render`, but values keep their line breaks."""
+    return _MULTILINE_ENVIRONMENT.get_template(template).render(values)
+
+
+def _printable_lines(value: object) -> object:
+    return value if isinstance(value, Markup) else lines(str(value))
 
 
 def _printable(value: object) -> object:
@@ -79,5 +88,7 @@ _ENVIRONMENT.filters.update(
     day=lambda at: at.astimezone(UTC).date().isoformat(),
     last_day=lambda end: (end.astimezone(UTC) - timedelta(seconds=1)).date().isoformat(),
     minute=lambda at: f"{at.astimezone(UTC):%Y-%m-%d %H:%M}",
+    second=lambda at: f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S}",
     instant=lambda seconds: datetime.fromtimestamp(seconds, UTC),
 )
+_MULTILINE_ENVIRONMENT = _ENVIRONMENT.overlay(finalize=_printable_lines)

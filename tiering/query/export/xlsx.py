@@ -1,5 +1,7 @@
 """Write a workbook of one sheet. It has no formulas, and a value that Excel would change is written as text.
 
+XlsxWriter is not used, because it rounds a double to 16 digits: 0.30000000000000004 is read back as 0.3.
+
 Sources: ECMA-376 (Office Open XML), part 1, section 18; Microsoft's "Excel specifications and limits".
 """
 
