@@ -46,7 +46,7 @@ def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tup
         values[Series("follow_lag")] = max(0.0, (now - until).total_seconds())
     for dataset in stores.policies.datasets:
         hot_tier = hot_tier_of(stores, dataset)
-        if dataset.state == "moves" and hot_tier.is_configured() and (newest := hot_tier.newest_row()):
+        if dataset.is_tiered and hot_tier.is_configured() and (newest := hot_tier.newest_row()):
             values[Series("data_freshness", dataset.name)] = _age(*newest, now)
             if until and dataset.name == PLATFORM_BARS:  # a daily bar is dated at the start of its day
                 values[Series("platform_bar_age")] = _age(min(newest[0] + timedelta(days=1), now), PLATFORM_MARKET, now)

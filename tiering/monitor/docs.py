@@ -112,7 +112,7 @@ class DataDocs:
         if dataset is None:
             raise errors.NotFound("show the suite of", name, "the policy file has no such dataset")
         suite = load_suite(dataset)
-        sections = list(data_docs.render_expectations(expectation.to_json() for expectation in suite.expectations))
+        sections = data_docs.render_expectations(expectation.to_json() for expectation in suite.expectations)
         return render_multiline("docs_suite.html", root=root, sections=sections, dataset=name, suite=suite)
 
 
@@ -124,7 +124,7 @@ def _result_page(root: str, stored: validation_results.StoredResult, only_failed
         stored=stored,
         samples_note=_WITHOUT_SAMPLES.get(stored.samples),
         statistics=data_docs.render_overview(stored.validation),
-        sections=list(data_docs.render_results(results)),
+        sections=data_docs.render_results(results),
     )
 
 

@@ -63,4 +63,4 @@ def rules_of(dataset: Dataset) -> DatasetRules:
 
 def row_datasets(policies: Policies) -> list[Dataset]:
     """List the datasets whose rows or documents move from a database to the warm tier and the lake."""
-    return [dataset for dataset in policies.datasets if dataset.state == "moves" and dataset.form is not Form.FILES]
+    return [dataset for dataset in policies.datasets if dataset.is_tiered and dataset.form is not Form.FILES]

@@ -22,11 +22,12 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan import audit as chain
 from tiering.lifecycle.plan.fsck import FindingCode
-from tiering.model import Form, StorageClass
+from tiering.model import StorageClass
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Objectives, Probe, ProbeQuery
 from tiering.model.text import plural
 from tiering.policy import probes as built_in
+from tiering.policy.kinds import row_datasets
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.query.plan.syntax import BadQuery
@@ -159,8 +160,7 @@ def _postgres(platform: RestoredPlatform) -> str:
 
 def _due_moves(platform: RestoredPlatform) -> str:
     stores = platform.stores
-    moving = [d for d in stores.policies.datasets if d.is_tiered and d.form is not Form.FILES]
-    known = [d for d in moving if stores.ledger.knows(d.name)]
+    known = [dataset for dataset in row_datasets(stores.policies) if stores.ledger.knows(dataset.name)]
     plans = [lifecycle.plan_dataset(stores, dataset, platform.copies[StoreName.POSTGRESQL].at) for dataset in known]
     units = ", ".join(f"{count} {tier}" for tier, count in probes.units_by_tier(stores.warm).items()) or "no units"
     return f"{plural(sum(len(plan.moves) for plan in plans), 'move')} due in {plural(len(known), 'dataset')}; {units}"
