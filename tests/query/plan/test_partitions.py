@@ -1,3 +1,5 @@
+"""Which partitions a query reads, and as what."""
+
 from datetime import UTC, datetime
 
 from tiering.model import Unit
