@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
 
-from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
@@ -22,9 +21,9 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.planning.survey import late_units, read_grid
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout, record_layout, wanted, wanted_compressed
 from tiering.lifecycle.schema.creation import create_hot_tables
-from tiering.lifecycle.schema.hot_table import describe_missing, reject_foreign_keys, require_tierable
-from tiering.lifecycle.schema.late_writes import install_guard
+from tiering.lifecycle.schema.hot_table import describe_missing, require_tierable
 from tiering.lifecycle.schema.live_view import create_view
+from tiering.lifecycle.schema.table_layout import read_table_layout, reject_foreign_keys, table_layout_of
 from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.policy.spans import overlaps, unit_of
 from tiering.stores.bson.columns import document_columns
@@ -33,7 +32,7 @@ from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.schema import install_ledger
 from tiering.stores.ledger.survey import overlapping_units
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import late_guard, owner_partitions, partitions
+from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
     Postgres,
@@ -44,9 +43,7 @@ from tiering.stores.postgres.connection import (
     lock_name,
 )
 from tiering.stores.postgres.late_rows import adopt_rows, has_late_rows
-from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
-from tiering.stores.postgres.rows.catalog import moves_by_rows
-from tiering.stores.postgres.rows.sealed import create_companions
+from tiering.stores.postgres.locks import lock_exclusively
 
 log = logging.getLogger(__name__)
 
@@ -147,27 +144,11 @@ def _install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         return ()
     layout = _record_layout(stores, dataset)
     require_tierable(stores, dataset, layout.live)
-    if dataset.table and not _moves_by_rows(stores, dataset):
-        _create_default_partition(stores, dataset)
+    table_layout = read_table_layout(stores, dataset)
+    table_layout.prepare_table(stores)
     follow_columns(stores, dataset, layout)
-    if not _moves_by_rows(stores, dataset):
-        install_guard(stores, dataset, layout.live)
+    table_layout.install_late_guard(stores, layout.live)
     return layout.live
-
-
-def _moves_by_rows(stores: Stores, dataset: Dataset) -> bool:
-    with stores.hot.transaction("inspect", dataset.name) as connection:
-        return moves_by_rows(connection, dataset)
-
-
-def _create_default_partition(stores: Stores, dataset: Dataset) -> None:
-    """Give an owner's table a default partition if it has none. Writes to ranges that have left need one."""
-    with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        lock_name(connection, "tiering.install")
-        if not partitions.exists(connection, late := partitions.late_partition(connection, dataset)):
-            lock_briefly(connection, dataset.table, *owner_partitions.referenced(connection, dataset.table))
-            execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, dataset.table)
-            owner_partitions.copy_owner(connection, late, dataset.table)
 
 
 def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> None:
@@ -175,7 +156,7 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
     parent = partitions.hot_parent(dataset)
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         lock_name(connection, "tiering.install")
-        in_hot = _create_hot_companions(connection, dataset, layout)
+        in_hot = table_layout_of(connection, dataset).create_companions(connection, layout.stored)
         _follow(connection, dataset, [(table, wanted(layout.stored)) for table in in_hot])
         if not stores.is_one_database:
             create_view(stores, connection, dataset, layout, in_warm=False)
@@ -197,21 +178,6 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
             for table in (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)):
                 partitions.copy_collations(connection, table, parent)
         create_view(stores, connection, dataset, layout, in_warm=True)
-
-
-def _create_hot_companions(connection: Connection, dataset: Dataset, layout: ColumnLayout) -> list[str]:
-    """Create the late partition and the sealed parent. Return the tables that do not inherit column changes."""
-    if dataset.table:
-        return create_companions(connection, dataset, layout.stored)
-    parent = partitions.hot_parent(dataset)
-    late, sealed = partitions.late_partition(connection, dataset), partitions.sealed_parent(dataset.name)
-    if not partitions.exists(connection, late):
-        lock_exclusively(connection, parent)
-        execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, parent)
-    create = """CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING GENERATED EXCLUDING IDENTITY)
-                PARTITION BY RANGE ({})"""
-    execute_format(connection, create, sealed, parent, sql.Identifier(dataset.time_column))
-    return [sealed]
 
 
 def _record_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:

@@ -27,7 +27,6 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
-from tiering.stores.postgres.rows.catalog import moves_by_rows
 
 First = TypeVar("First")
 Second = TypeVar("Second")
@@ -92,13 +91,6 @@ class MoveContext:
             return None
         with self.stores.warm.transaction("count rows before", str(self.unit)) as connection:
             return rows_before(connection, self.unit)
-
-    def moves_by_rows(self) -> bool:
-        """Return whether the unit's rows leave an ordinary table, and are not a partition."""
-        if not self.dataset.table:
-            return False
-        with self.stores.hot.transaction("inspect", self.dataset.table) as connection:
-            return moves_by_rows(connection, self.dataset)
 
     def at(self, record: MoveRecord) -> MoveContext:
         """Return this context with an updated move record."""

@@ -27,14 +27,12 @@ from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
 from tiering.lifecycle.planning.survey import dataset_named, pins_of, plan_dataset, survey
 from tiering.lifecycle.retention import unusual_expiry
-from tiering.lifecycle.schema.hot_table import find_unmovable
-from tiering.lifecycle.schema.row_obstacles import obstacles_of
+from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Form, Move, Plan, Reason, Receipt, Residence, State, Stay, Transition, Unit
 from tiering.model.text import plural
 from tiering.stores.ledger import survey as records
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.rows.catalog import moves_by_rows
 
 log = logging.getLogger(__name__)
 
@@ -166,10 +164,7 @@ def unmovable_of(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
     if dataset.form is not Form.TABLE:
         return ()
     with stores.hot.transaction("count", dataset.name, read_only=True) as connection:
-        if moves_by_rows(connection, dataset):
-            found = (one for one in obstacles_of(connection, dataset) if one.is_blocking)
-            return tuple(Reason("obstacle", f"no row moves: {one.cause}. {one.remedy}") for one in found)
-        return tuple(Reason("unbounded", f"{cause}. {remedy}") for cause, remedy in find_unmovable(connection, dataset))
+        return table_layout_of(connection, dataset).explain_unmovable(connection)
 
 
 # --- the document -----------------------------------------------------------------------------------------------

@@ -27,8 +27,8 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.fsck import REMEDIES, FindingCode
 from tiering.lifecycle.plan.marks import REMEDY
 from tiering.lifecycle.schema.creation import locked_datasets
-from tiering.lifecycle.schema.hot_table import describe_missing, find_problems, find_unmovable
-from tiering.lifecycle.schema.row_obstacles import obstacles_of
+from tiering.lifecycle.schema.hot_table import describe_missing, find_problems
+from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Column, Dataset, Form, Policies
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.servers import BucketFacts
@@ -57,7 +57,6 @@ from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.children import hot_columns
 
 
@@ -231,10 +230,8 @@ def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[DoctorR
             columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
             problems = list(find_problems(connection, dataset, columns))
             verdict = DoctorVerdict.PROBLEM if problems else DoctorVerdict.LIMIT
-            found = problems or find_unmovable(connection, dataset)
-            if not problems and moves_by_rows(connection, dataset):
-                found = [(one.cause, one.remedy) for one in obstacles_of(connection, dataset)]
-            yield from summarize(table, "table", verdict, found, "its units can move")
+            remarks = problems or table_layout_of(connection, dataset).find_limits(connection)
+            yield from summarize(table, "table", verdict, remarks, "its units can move")
             yield from _suite(stores, dataset, columns)
 
 

@@ -17,8 +17,8 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.schema.hot_table import find_problems, find_unmovable
-from tiering.lifecycle.schema.row_obstacles import obstacles_of
+from tiering.lifecycle.schema.hot_table import find_problems
+from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Span, TimeFormat
 from tiering.model.document_time import TimeField
 from tiering.onboarding.plan import candidates
@@ -30,7 +30,7 @@ from tiering.policy.parser import parse_policies
 from tiering.policy.spans import unit_of
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.postgres.connection import Postgres, mapped
-from tiering.stores.postgres.rows.catalog import moves_by_rows, references
+from tiering.stores.postgres.rows.catalog import references
 from tiering.stores.postgres.rows.children import hot_columns
 
 _NO_TIME = CandidateFinding(
@@ -169,12 +169,11 @@ def _table_findings(database: DatabaseReflection, dataset: Dataset) -> Iterator[
     connection, structure = database.connection, database.structure(dataset.table)
     columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
     yield from (CandidateFinding(*problem, True) for problem in find_problems(connection, dataset, columns))
-    if moves_by_rows(connection, dataset):
-        yield from (
-            CandidateFinding(one.cause, one.remedy, one.is_blocking) for one in obstacles_of(connection, dataset)
-        )
+    table_layout = table_layout_of(connection, dataset)
+    for obstacle in table_layout.find_obstacles(connection):
+        yield CandidateFinding(obstacle.cause, obstacle.remedy, obstacle.is_blocking)
     if not dataset.parent:
-        yield from (CandidateFinding(*problem) for problem in find_unmovable(connection, dataset))
+        yield from (CandidateFinding(*problem) for problem in table_layout.find_unmovable(connection))
     yield from _views(database.views(dataset.table))
     yield from _unique([name for name, columns in structure.unique.items() if dataset.time_column not in columns])
     if parents := sorted({table for table, _ in structure.parents} - {dataset.parent and dataset.parent.table}):

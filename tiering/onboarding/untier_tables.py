@@ -11,10 +11,9 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.rows.return_rows import give_back
 from tiering.lifecycle.schema.columns import recorded_fingerprint
 from tiering.lifecycle.tables.detach import follow
-from tiering.lifecycle.tables.reattach import reattach
+from tiering.lifecycle.tables.seal import sealer_of
 from tiering.lifecycle.tables.stored_rows import same_key
 from tiering.lifecycle.tables.undo import in_hot
 from tiering.model import Column, Dataset, State, Tier, Unit
@@ -31,7 +30,6 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute_format, fetch_value, identifier, mapped, names
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.rows import sealed
-from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.sequences import advance_sequences
 
 
@@ -107,9 +105,8 @@ class TableUntier(UntierEffects):
         if not (table := find_sealed(stores, dataset, unit)):
             return ""
         with stores.hot.transaction("inspect", dataset.name) as connection:
-            is_by_rows = moves_by_rows(connection, dataset)
             advance_sequences(connection, dataset.hot_table, table)  # they start anew in a table that was created again
-        return (give_back(stores, dataset, table) if is_by_rows else reattach(stores, dataset, unit, table)).problem
+        return sealer_of(stores, dataset).unseal(stores, dataset, unit, table).problem
 
 
 def _load_cold(work: MoveContext, hot: Connection, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:

@@ -15,7 +15,8 @@ from tiering.ingest.files.reading import LINE, TableReader
 from tiering.ingest.files.sheet import abbreviate, bad_rows
 from tiering.lifecycle import install
 from tiering.lifecycle.planning.survey import read_grid
-from tiering.lifecycle.tables.stored_rows import find_stored, hold_units, same_key
+from tiering.lifecycle.schema.table_layout import table_layout_of
+from tiering.lifecycle.tables.stored_rows import find_stored, same_key
 from tiering.model import Dataset
 from tiering.model.text import plural
 from tiering.policy.spans import overlaps
@@ -211,7 +212,7 @@ def _moved(stores: Stores, connection: Connection, dataset: Dataset) -> list[Bou
     """Return the time ranges that have left the hot tier. No other can leave until the transaction ends."""
     execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", partitions.hot_parent(dataset))
     if dataset.table:
-        hold_units(connection, dataset)
+        table_layout_of(connection, dataset).block_seals(connection)
     return list(
         read_grid(
             stores, dataset, partitions.partitions(connection, dataset, partitions.sealed_parent(dataset.name))

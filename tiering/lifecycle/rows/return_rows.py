@@ -19,6 +19,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch_value, identifier
 from tiering.stores.postgres.rows import sealed, transfer
+from tiering.stores.postgres.rows.catalog import moves_by_rows
 
 log = logging.getLogger(__name__)
 
@@ -101,7 +102,10 @@ def _return_batch(batches: BatchConnection, positions: list[str], yields: bool, 
 
 def takes_rows(work: MoveContext) -> bool:
     """Return whether a move's seal takes rows that have to return if it is quarantined."""
-    return work.record.transition in (Transition.HOT_TO_WARM, Transition.MERGE) and work.moves_by_rows()
+    if not work.dataset.table or work.record.transition not in (Transition.HOT_TO_WARM, Transition.MERGE):
+        return False
+    with work.stores.hot.transaction("inspect", work.dataset.table) as connection:
+        return moves_by_rows(connection, work.dataset)
 
 
 def return_quarantined(work: MoveContext) -> MoveRecord:

@@ -16,7 +16,7 @@ from tiering import errors
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.planning.row_survey import may_leave
 from tiering.lifecycle.rows.batches import BatchConnection, open_batches
-from tiering.lifecycle.schema.row_obstacles import require_movable
+from tiering.lifecycle.schema.table_layout import require_movable
 from tiering.model import State
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.trash import mark_undone

@@ -11,28 +11,21 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.schema.row_obstacles import obstacles_of, require_movable
+from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Column, Dataset, Kind
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
-from tiering.model.text import plural
 from tiering.schemas import is_shipped_table
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import fetch_value, identifier
-from tiering.stores.postgres.rows.catalog import moves_by_rows
 
 _NUMBERS = (Kind.INT4, Kind.INT8, Kind.FLOAT8)
-
-COUNTED_MAX = 1_000_000
-"""A report gives the planner's estimate for a table with more rows, instead of counting them."""
 
 
 def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -> None:
     """Raise SchemaMismatch, with the first problem and its remedy, if the hot table cannot be tiered."""
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-        if moves_by_rows(connection, dataset):
-            require_movable(connection, dataset)
+        table_layout_of(connection, dataset).reject_obstacles(connection)
         for cause, remedy in find_problems(connection, dataset, columns):
             raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
 
@@ -62,15 +55,8 @@ def _sketch(connection: Connection, dataset: Dataset) -> str:
     return f"CREATE TABLE hot.{quoted[dataset.name]} ({body}) PARTITION BY RANGE ({quoted[dataset.time_column]});"
 
 
-def reject_foreign_keys(connection: Connection, dataset: Dataset) -> None:
-    """Reject foreign keys that reference the hot table: a move would cascade to their rows or be blocked by them."""
-    for cause, remedy in _references(connection, dataset):
-        raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
-
-
 def find_problems(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> Iterator[tuple[str, str]]:
     """Yield each problem with a hot table, and its remedy."""
-    parent, late = partitions.hot_parent(dataset), partitions.late_partition(connection, dataset)
     kinds = {column.name: column.kind for column in columns}
     missing = {dataset.time_column, *dataset.key, *dataset.fingerprint, *dataset.sort} - set(kinds)
     if missing:
@@ -79,22 +65,8 @@ def find_problems(connection: Connection, dataset: Dataset, columns: Sequence[Co
         return
     if is_epoch(dataset) and not dataset.parent and kinds[dataset.time_column] in _NUMBERS:
         yield from _wrong_epoch(connection, dataset)
-    if moves_by_rows(connection, dataset):
-        yield from _time_problems(dataset, next(column for column in columns if column.name == dataset.time_column))
-        yield from ((one.cause, one.remedy) for one in obstacles_of(connection, dataset) if one.is_blocking)
-        return
-    yield from _references(connection, dataset)
-    if partitions.partition_column(connection, parent) != dataset.time_column:
-        cause = f"{parent} is not partitioned by range of {dataset.time_column}"
-        yield cause, "Create it with PARTITION BY RANGE on the dataset's time column."
-    yield from _time_problems(dataset, next(column for column in columns if column.name == dataset.time_column))
-    default = partitions.default_partition(connection, parent)
-    if default and default != late:
-        remedy = f"Write `table: {parent}` in the policy, or name the partition {late} (RENAME TO, SET SCHEMA)."
-        yield f"{parent} has a default partition with another name, {default}", remedy
-    if virtual := partitions.virtual_columns(connection, parent):
-        cause = f"{parent} has virtual generated columns, which cannot be copied: {', '.join(virtual)}"
-        yield cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view."
+    time_column = next(column for column in columns if column.name == dataset.time_column)
+    yield from table_layout_of(connection, dataset).find_problems(connection, _time_problems(dataset, time_column))
 
 
 def _wrong_epoch(connection: Connection, dataset: Dataset) -> Iterator[tuple[str, str]]:
@@ -123,38 +95,3 @@ def _time_problems(dataset: Dataset, column: Column) -> Iterator[tuple[str, str]
         yield cause, "Declare the zone of its values in the policy, for example `time_zone: UTC`."
     elif column.kind is Kind.DATE and dataset.unit.hours:
         yield f"{found}, which cannot be divided into units of {dataset.unit}", "Write unit: 1d or longer."
-
-
-def find_unmovable(connection: Connection, dataset: Dataset) -> Iterator[tuple[str, str]]:
-    """Yield each partition that can never move, and each job that removes rows beside us; and the remedy."""
-    parent = partitions.hot_parent(dataset)
-    yield from owner_partitions.rival_jobs(connection, parent)
-    if not moves_by_rows(connection, dataset):
-        yield from owner_partitions.stuck_partitions(connection, parent).values()
-    for part in partitions.partitions(connection, dataset, parent):
-        if part.begin is None or part.is_bounded:
-            continue
-        is_large = part.row_estimate > COUNTED_MAX
-        count = sql.SQL("SELECT count(*) FROM {}").format(identifier(part.name))
-        if rows := part.row_estimate if is_large else fetch_value(connection, count):
-            listed = "SELECT string_agg(quote_ident(name), ', ') FROM unnest(%s) AS name"
-            stored = [name for name, how in partitions.generated_kinds(connection, parent).items() if not how]
-            columns = fetch_value(connection, listed, (stored,))
-            table, whole = (
-                fetch_value(connection, "SELECT %s::regclass::text", (partitions.regclass(name),))
-                for name in (part.name, parent)
-            )
-            yield (
-                f"{part.name} has {'about ' * is_large}{plural(rows, 'row')} that can never move, "
-                "because the partition is from MINVALUE or to MAXVALUE",
-                f"Run `BEGIN; ALTER TABLE {whole} DETACH PARTITION {table}; INSERT INTO {whole} ({columns}) "
-                f"OVERRIDING SYSTEM VALUE SELECT {columns} FROM {table}; COMMIT`, and `tiering install` to divide "
-                "the rows into units. See docs/runbooks/stuck-unit.md.",
-            )
-
-
-def _references(connection: Connection, dataset: Dataset) -> Iterator[tuple[str, str]]:
-    parent = partitions.hot_parent(dataset)
-    if references := partitions.references_to(connection, parent):
-        cause = f"foreign keys refer to {parent}, whose rows will move to other tiers: {', '.join(references)}"
-        yield cause, "Drop the constraints; their columns can stay."

@@ -14,7 +14,6 @@ from tiering.stores.ledger.units import units
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, lock_name
-from tiering.stores.postgres.rows.catalog import moves_by_rows
 
 
 def install_guard(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -> None:
@@ -30,7 +29,7 @@ def follow_ledger(stores: Stores, dataset: Dataset, *, has_unseen_rows: bool) ->
     """Guard the units of a reconciled ledger. They may have rows that the restored hot database has never seen."""
     moved = _moved(stores, dataset)
     with stores.hot.transaction("reconcile", dataset.name) as connection:
-        if partitions.exists(connection, "tiering.late_unit") and not moves_by_rows(connection, dataset):
+        if partitions.exists(connection, "tiering.late_unit"):
             late_guard.add_units(connection, dataset, moved)
             if has_unseen_rows:
                 late_guard.forget_unused(connection, dataset)

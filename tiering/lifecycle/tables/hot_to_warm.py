@@ -9,47 +9,24 @@ from __future__ import annotations
 
 from psycopg2.extensions import connection as Connection
 
-from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
 from tiering.lifecycle.effects import CheckedTransitionEffects
-from tiering.lifecycle.install import create_units
 from tiering.lifecycle.move_context import MoveContext, both, fingerprint_of, verify_copy
-from tiering.lifecycle.rows.seal import seal_rows
-from tiering.lifecycle.tables import detach
+from tiering.lifecycle.tables.seal import sealer_of
 from tiering.model import State, Tier, Transition
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.postgres import copy as pgcopy
-from tiering.stores.postgres import late_guard, partitions
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
-from tiering.stores.postgres.locks import lock_exclusively
 
 
 class TableHotToWarm(CheckedTransitionEffects):
     """Moves a partition or an ordinary table's rows to the warm table."""
 
     def seal(self, work: MoveContext) -> MoveRecord:
-        """Move the unit's partition from the hot parent to the sealed one, in one short transaction.
-
-        Waits for writes in progress. Rows that arrive afterwards go to the late partition.
-        """
+        """Take the unit out of the hot table. Waits for writes in progress; later ones become late rows."""
         work.columns()  # raises on an incompatible type change before anything has moved
-        if work.moves_by_rows():
-            return seal_rows(work)
-        if work.dataset.table:
-            return detach.seal(work)
-        _add_bounds_constraint(work)
-        sealed = _fence(work)
-        if sealed is None:
-            # Rows that arrived before their partition existed can be planned before it is created.
-            create_units(work.stores, work.dataset, [(work.unit.begin, work.unit.end)])
-            sealed = _fence(work)
-        if sealed is None:
-            raise errors.NotFound(
-                "seal", str(work.unit), "no such hot partition", "It may have been detached by hand: `tiering fsck`."
-            )
-        with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            late_guard.note_unused(connection, sealed.name, work.unit, work.dataset)
-        return work.advance_and_commit(State.SEALED, source=sealed.name, bytes_before=sealed.size_bytes)
+        return sealer_of(work.stores, work.dataset).seal_unit(work)
 
     def check(self, work: MoveContext) -> CheckpointReport:
         """Validate the sealed rows with one scan in the hot database."""
@@ -97,31 +74,6 @@ class TableHotToWarm(CheckedTransitionEffects):
                 trash = partitions.trash_table(work.unit, work.record.move_id, "hot")
                 work.trash(connection, "hot", trash, work.record.bytes_before)
             return work.advance(connection, State.COMMITTED, target=location, bytes_after=size)
-
-
-def _add_bounds_constraint(work: MoveContext) -> None:
-    """Give the partition a validated CHECK of its bounds, so that attaching it needs no scan. Users' may lack one."""
-    hot, subject = work.stores.hot, f"bounds of {work.unit}"
-    with hot.transaction("state", subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        partition = partitions.find(connection, work.dataset, partitions.hot_parent(work.dataset), work.unit)
-        if partition is None or not partitions.add_bounds_check(connection, partition.name, work.unit, work.dataset):
-            return
-    with hot.transaction("validate", subject) as connection:
-        partitions.validate_bounds(connection, partition.name)
-
-
-def _fence(work: MoveContext) -> partitions.Partition | None:
-    hot, sealed = partitions.hot_parent(work.dataset), partitions.sealed_parent(work.dataset.name)
-    with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        partition = partitions.find(connection, work.dataset, hot, work.unit)
-        if partition:
-            lock_exclusively(connection, hot, partition.name, partitions.late_partition(connection, work.dataset))
-            partitions.detach(connection, hot, partition.name)
-            partitions.drop_foreign_keys(connection, partition.name)
-            partitions.fence(connection, partition.name)
-            partitions.attach(connection, sealed, partition.name, work.unit, work.dataset)
-            late_guard.add_units(connection, work.dataset, [(work.unit.begin, work.unit.end)], partition.name)
-        return partition or partitions.find(connection, work.dataset, sealed, work.unit)
 
 
 def create_stage(work: MoveContext, stage: str) -> None:

@@ -14,9 +14,9 @@ from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext, fingerprint_of, require_equal, verify_copy
-from tiering.lifecycle.rows.seal import seal_rows
 from tiering.lifecycle.schema.columns import recorded_fingerprint
-from tiering.lifecycle.tables import detach, hot_to_warm
+from tiering.lifecycle.tables import hot_to_warm
+from tiering.lifecycle.tables.seal import sealer_of
 from tiering.model import Column, Fingerprint, State, Tier
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.ledger.move_details import MoveDetails
@@ -26,14 +26,11 @@ from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
-    LOCK_TIMEOUT_MS,
     execute_format,
     fetch_value,
     identifier,
     names,
 )
-from tiering.stores.postgres.late_rows import adopt_rows
-from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.warm.rehydrate import forget_copy
 
 
@@ -43,21 +40,7 @@ class TableMerge(CheckedTransitionEffects):
     def seal(self, work: MoveContext) -> MoveRecord:
         """Move the current late rows into a sealed table. Rows that arrive afterwards wait for the next merge."""
         work.columns()  # raises on an incompatible type change before anything has moved
-        if work.moves_by_rows():
-            return seal_rows(work)
-        if work.dataset.table:
-            return detach.seal(work)
-        table = partitions.hot_partition(work.unit)
-        parent, sealed = partitions.hot_parent(work.dataset), partitions.sealed_parent(work.dataset.name)
-        with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            if not partitions.exists(connection, table):
-                partitions.create_like(connection, table, parent, work.unit, work.dataset)
-                lock_exclusively(connection, sealed)
-                adopt_rows(connection, table, work.unit, work.dataset)
-                partitions.fence(connection, table)
-                partitions.attach(connection, sealed, table, work.unit, work.dataset)
-            size = partitions.size_bytes(connection, table)
-        return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
+        return sealer_of(work.stores, work.dataset).seal_late_rows(work)
 
     def check(self, work: MoveContext) -> CheckpointReport:
         """Validate the sealed late rows, like any others that leave the hot tier."""

@@ -20,6 +20,7 @@ from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import retrying
 from tiering.lifecycle.plan.grid import Bounds, UnitGrid
 from tiering.lifecycle.schema.columns import aligner, read_layout, warm_columns
+from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Column, Dataset, Kind, Tier
 from tiering.stores.arrow.times import times_of
 from tiering.stores.arrow.types import columns_in
@@ -31,7 +32,6 @@ from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute_format, fetch, identifier, mapped, names
 from tiering.stores.postgres.partitions import regclass
-from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.times import as_time
 from tiering.stores.warm.rehydrate import list_copies
 
@@ -39,16 +39,6 @@ VALUES_MAX = 1000
 """Rows are filtered by a key column before they are copied, if the given rows have at most this many values in it."""
 
 _UNIT = "pg_temp.tiering_unit_rows"
-
-
-def hold_units(connection: Connection, dataset: Dataset) -> None:
-    """Keep rows from leaving the hot table, or its late partition, until the transaction ends."""
-    for table in partitions.existing(
-        connection, [partitions.hot_parent(dataset), partitions.sealed_parent(dataset.name)]
-    ):
-        execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", table)
-        if table != dataset.hot_table and moves_by_rows(connection, dataset):  # each batch locks it as a writer
-            execute_format(connection, "LOCK TABLE ONLY {} IN SHARE MODE", table)
 
 
 def same_key(dataset: Dataset, one: str, other: str) -> sql.Composed:
@@ -69,7 +59,7 @@ def find_stored(
     Raises:
         InDeepArchive: a unit must be restored first; the restore has been requested.
     """
-    hold_units(connection, dataset)
+    table_layout_of(connection, dataset).block_seals(connection)
     layout, sealed = read_layout(stores, dataset), partitions.sealed_parent(dataset.name)
     create = "CREATE TEMP TABLE {} ON COMMIT DROP AS TABLE {} WITH NO DATA"
     execute_format(connection, create, found, partitions.hot_parent(dataset))

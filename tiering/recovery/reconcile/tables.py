@@ -16,7 +16,7 @@ from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.plan.grid import overlapping
 from tiering.lifecycle.plan.marks import HOT_POSTGRES, NEW_LEDGER
 from tiering.lifecycle.schema.columns import initial_defaults, read_layout
-from tiering.lifecycle.schema.late_writes import follow_ledger
+from tiering.lifecycle.schema.table_layout import read_table_layout, table_layout_of
 from tiering.lifecycle.tables.stored_rows import copy_rows
 from tiering.model import Column, Tier, Unit
 from tiering.model.text import plural
@@ -30,8 +30,6 @@ from tiering.stores.ledger.units import audit
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import mapped
 from tiering.stores.postgres.late_rows import return_rows
-from tiering.stores.postgres.locks import lock_exclusively
-from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.children import count_child_rows
 
 CLOCK_SKEW = timedelta(seconds=1)
@@ -70,7 +68,8 @@ def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
     if unsettled and not run.dry_run:
         install_dataset(run.stores, run.dataset)  # an object may have brought a column
     if not run.dry_run:
-        follow_ledger(run.stores, run.dataset, has_unseen_rows=bool(unsettled) or not run.stores.is_one_database)
+        has_unseen_rows = bool(unsettled) or not run.stores.is_one_database
+        read_table_layout(run.stores, run.dataset).reconcile_late_guard(run.stores, has_unseen_rows=has_unseen_rows)
 
 
 def _separate(run: ReconcileRun) -> None:
@@ -159,12 +158,7 @@ def _make_late(run: ReconcileRun, begins: set[datetime]) -> None:
         columns = read_layout(run.stores, run.dataset).live
         with run.stores.hot.transaction("reconcile", unit.name, lock_timeout_ms=LOCK_WAIT_MS) as hot:
             parent = partitions.parent_of(hot, part.name) or ""
-            locked = (
-                partitions.hot_parent(run.dataset),
-                partitions.sealed_parent(name),
-                partitions.late_partition(hot, run.dataset),
-            )
-            lock_exclusively(hot, *([parent] if moves_by_rows(hot, run.dataset) else locked))
+            table_layout_of(hot, run.dataset).lock_for_detach(hot, parent)
             partitions.detach(hot, parent, part.name)
             partitions.drop_foreign_keys(hot, part.name)
             _return_rows(run, hot, part.name, columns)

@@ -1,0 +1,265 @@
+"""The three layouts of a hot table: our own partitions, the owner's partitions, and ordinary rows.
+
+A layout knows what its table must fulfil, what is installed beside it and how it is locked. tables/seal.py has the way
+in which a unit leaves each of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle.schema import late_writes
+from tiering.model import Column, Dataset, Reason
+from tiering.model.text import plural
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import owner_partitions, partitions
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, fetch_value, identifier, lock_name
+from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
+from tiering.stores.postgres.rows.catalog import moves_by_rows
+from tiering.stores.postgres.rows.obstacles import TableObstacle, find_obstacles
+from tiering.stores.postgres.rows.sealed import create_companions
+
+TableProblem = tuple[str, str]
+"""A cause and its remedy."""
+
+COUNTED_MAX = 1_000_000
+"""A report gives the planner's estimate for a table with more rows, instead of counting them."""
+
+
+def table_layout_of(connection: Connection, dataset: Dataset) -> TableLayout:
+    """Choose the layout of a dataset's table. It is not cached, because the owner may partition the table any time."""
+    if moves_by_rows(connection, dataset):
+        return OrdinaryRows(dataset)
+    return OwnerPartitions(dataset) if dataset.table else ManagedPartitions(dataset)
+
+
+def read_table_layout(stores: Stores, dataset: Dataset) -> TableLayout:
+    """Like `table_layout_of`, in a transaction of its own if the catalog is needed."""
+    if not dataset.table:
+        return ManagedPartitions(dataset)
+    with stores.hot.transaction("inspect", dataset.table) as connection:
+        return table_layout_of(connection, dataset)
+
+
+@dataclass(frozen=True)
+class TableLayout:
+    """A dataset's hot table. The defaults are those of a table whose partitions are the units."""
+
+    dataset: Dataset
+
+    def find_problems(self, connection: Connection, time_problems: Iterable[TableProblem]) -> Iterator[TableProblem]:
+        """Yield why the table cannot be tiered, including `time_problems`, with the most basic problem first."""
+        parent, late = partitions.hot_parent(self.dataset), partitions.late_partition(connection, self.dataset)
+        yield from _references(connection, self.dataset)
+        if partitions.partition_column(connection, parent) != self.dataset.time_column:
+            cause = f"{parent} is not partitioned by range of {self.dataset.time_column}"
+            yield cause, "Create it with PARTITION BY RANGE on the dataset's time column."
+        yield from time_problems
+        default = partitions.default_partition(connection, parent)
+        if default and default != late:
+            remedy = f"Write `table: {parent}` in the policy, or name the partition {late} (RENAME TO, SET SCHEMA)."
+            yield f"{parent} has a default partition with another name, {default}", remedy
+        if virtual := partitions.virtual_columns(connection, parent):
+            cause = f"{parent} has virtual generated columns, which cannot be copied: {', '.join(virtual)}"
+            yield cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view."
+
+    def find_unmovable(self, connection: Connection) -> Iterator[TableProblem]:
+        """Yield each job that removes rows beside us, and each partition that can never move."""
+        yield from owner_partitions.rival_jobs(connection, self.dataset.hot_table)
+        yield from owner_partitions.stuck_partitions(connection, self.dataset.hot_table).values()
+        yield from _unbounded_partitions(connection, self.dataset)
+
+    def find_obstacles(self, connection: Connection) -> Iterable[TableObstacle]:
+        """List what hinders every move. Nothing hinders detaching a partition of a suitable table."""
+        return ()
+
+    def find_batch_obstacles(self, connection: Connection) -> Iterable[TableObstacle]:
+        """List what hinders taking rows in batches, as from an owner's default partition."""
+        dataset = self.dataset
+        key = [name for name in dataset.key if name not in dataset.inherited]
+        time_column = "" if dataset.parent else dataset.time_column
+        children = [child.table for child in dataset.children]
+        return find_obstacles(connection, dataset.table, time_column, key, children, dataset.acknowledge)
+
+    def reject_obstacles(self, connection: Connection) -> None:
+        """Raise SchemaMismatch if an obstacle blocks every move."""
+
+    def find_limits(self, connection: Connection) -> Iterable[TableProblem]:
+        """List what `tiering doctor` remarks on a table that can be tiered."""
+        return self.find_unmovable(connection)
+
+    def explain_unmovable(self, connection: Connection) -> tuple[Reason, ...]:
+        """Return a plan's reasons for rows that never move."""
+        return tuple(Reason("unbounded", f"{cause}. {remedy}") for cause, remedy in self.find_unmovable(connection))
+
+    def prepare_table(self, stores: Stores) -> None:
+        """Change the table itself, before its companions are created."""
+
+    def create_companions(self, connection: Connection, columns: tuple[Column, ...]) -> list[str]:
+        """Create our tables in the hot database. Return those that do not inherit column changes."""
+        return create_companions(connection, self.dataset, columns)
+
+    def install_late_guard(self, stores: Stores, columns: Sequence[Column]) -> None:
+        """Create the triggers that guard writes to units that have left."""
+        late_writes.install_guard(stores, self.dataset, columns)
+
+    def reconcile_late_guard(self, stores: Stores, *, has_unseen_rows: bool) -> None:
+        """Tell those triggers about the units of a reconciled ledger."""
+        late_writes.follow_ledger(stores, self.dataset, has_unseen_rows=has_unseen_rows)
+
+    def block_seals(self, connection: Connection) -> None:
+        """Keep rows from leaving the hot table, or its late partition, until the transaction ends."""
+        parents = [self.dataset.hot_table, partitions.sealed_parent(self.dataset.name)]
+        for table in partitions.existing(connection, parents):
+            execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", table)
+
+    def lock_for_detach(self, connection: Connection, parent: str) -> None:
+        """Take the locks for turning a partition of `parent` into late rows."""
+        sealed, late = partitions.sealed_parent(self.dataset.name), partitions.late_partition(connection, self.dataset)
+        lock_exclusively(connection, self.dataset.hot_table, sealed, late)
+
+
+class ManagedPartitions(TableLayout):
+    """`hot.<dataset>`, whose partitions we create and name."""
+
+    def create_companions(self, connection: Connection, columns: tuple[Column, ...]) -> list[str]:
+        """Create the late partition and the sealed parent."""
+        parent = partitions.hot_parent(self.dataset)
+        late, sealed = partitions.late_partition(connection, self.dataset), partitions.sealed_parent(self.dataset.name)
+        if not partitions.exists(connection, late):
+            lock_exclusively(connection, parent)
+            execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, parent)
+        create = """CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING GENERATED EXCLUDING IDENTITY)
+                    PARTITION BY RANGE ({})"""
+        execute_format(connection, create, sealed, parent, sql.Identifier(self.dataset.time_column))
+        return [sealed]
+
+
+class OwnerPartitions(TableLayout):
+    """An existing table that its owner partitions by the dataset's time column."""
+
+    def prepare_table(self, stores: Stores) -> None:
+        """Give the table a default partition if it has none. Writes to ranges that have left need one."""
+        dataset = self.dataset
+        with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            lock_name(connection, "tiering.install")
+            if not partitions.exists(connection, late := partitions.late_partition(connection, dataset)):
+                lock_briefly(connection, dataset.table, *owner_partitions.referenced(connection, dataset.table))
+                execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, dataset.table)
+                owner_partitions.copy_owner(connection, late, dataset.table)
+
+
+class OrdinaryRows(TableLayout):
+    """An existing table whose units are not partitions. Rows leave in batches, and the table is never altered."""
+
+    def find_problems(self, connection: Connection, time_problems: Iterable[TableProblem]) -> Iterator[TableProblem]:
+        """Yield `time_problems` and the blocking obstacles."""
+        yield from time_problems
+        for obstacle in self.find_obstacles(connection):
+            if obstacle.is_blocking:
+                yield obstacle.cause, obstacle.remedy
+
+    def find_unmovable(self, connection: Connection) -> Iterator[TableProblem]:
+        """Yield each job that removes rows beside us."""
+        yield from owner_partitions.rival_jobs(connection, self.dataset.hot_table)
+
+    def find_obstacles(self, connection: Connection) -> Iterable[TableObstacle]:
+        """List the obstacles of batches, which every move uses."""
+        return self.find_batch_obstacles(connection)
+
+    def find_batch_obstacles(self, connection: Connection) -> Iterable[TableObstacle]:
+        """Also report a missing table, and a policy that needs triggers."""
+        dataset = self.dataset
+        if not partitions.exists(connection, dataset.table):
+            remedy = f"Correct the dataset {dataset.name} in the policy file."
+            yield TableObstacle(f"there is no table {dataset.table}", remedy)
+            return
+        if dataset.late != "replace":
+            cause = f"`late: {dataset.late}` needs triggers, and none is created on {dataset.table}"
+            yield TableObstacle(cause, "Remove the key from the dataset.")
+        yield from super().find_batch_obstacles(connection)
+
+    def reject_obstacles(self, connection: Connection) -> None:
+        """Reject those of the table's children too."""
+        require_movable(connection, self.dataset)
+
+    def find_limits(self, connection: Connection) -> Iterable[TableProblem]:
+        """List the obstacles."""
+        return [(obstacle.cause, obstacle.remedy) for obstacle in self.find_obstacles(connection)]
+
+    def explain_unmovable(self, connection: Connection) -> tuple[Reason, ...]:
+        """Return a reason for each blocking obstacle."""
+        problems = self.find_problems(connection, time_problems=())
+        return tuple(Reason("obstacle", f"no row moves: {cause}. {remedy}") for cause, remedy in problems)
+
+    def install_late_guard(self, stores: Stores, columns: Sequence[Column]) -> None:
+        """Do nothing: the table gets no triggers."""
+
+    def reconcile_late_guard(self, stores: Stores, *, has_unseen_rows: bool) -> None:
+        """Do nothing: the table has no triggers of ours."""
+
+    def block_seals(self, connection: Connection) -> None:
+        """Also block the batches, each of which locks the sealed parent as a writer."""
+        super().block_seals(connection)
+        if partitions.exists(connection, sealed := partitions.sealed_parent(self.dataset.name)):
+            execute_format(connection, "LOCK TABLE ONLY {} IN SHARE MODE", sealed)
+
+    def lock_for_detach(self, connection: Connection, parent: str) -> None:
+        """Lock only `parent`, which is ours."""
+        lock_exclusively(connection, parent)
+
+
+def require_movable(connection: Connection, dataset: Dataset) -> None:
+    """Raise SchemaMismatch, naming everything that keeps rows from leaving a dataset's table and its children."""
+    if dataset.parent:  # a child's own moves do not touch the owner's table
+        return
+    blocking: list[TableObstacle] = []
+    for member in dataset.family:
+        obstacles = table_layout_of(connection, member).find_batch_obstacles(connection)
+        blocking += [obstacle for obstacle in obstacles if obstacle.is_blocking]
+    if blocking:
+        causes = "; ".join(obstacle.cause for obstacle in blocking)
+        remedies = " ".join(dict.fromkeys(obstacle.remedy for obstacle in blocking))
+        raise errors.SchemaMismatch("move rows of", dataset.name, causes, remedies)
+
+
+def reject_foreign_keys(connection: Connection, dataset: Dataset) -> None:
+    """Reject foreign keys that reference the hot table: a move would cascade to their rows or be blocked by them."""
+    for cause, remedy in _references(connection, dataset):
+        raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
+
+
+def _references(connection: Connection, dataset: Dataset) -> Iterator[TableProblem]:
+    parent = partitions.hot_parent(dataset)
+    if references := partitions.references_to(connection, parent):
+        cause = f"foreign keys refer to {parent}, whose rows will move to other tiers: {', '.join(references)}"
+        yield cause, "Drop the constraints; their columns can stay."
+
+
+def _unbounded_partitions(connection: Connection, dataset: Dataset) -> Iterator[TableProblem]:
+    parent = partitions.hot_parent(dataset)
+    for part in partitions.partitions(connection, dataset, parent):
+        if part.begin is None or part.is_bounded:
+            continue
+        is_large = part.row_estimate > COUNTED_MAX
+        count = sql.SQL("SELECT count(*) FROM {}").format(identifier(part.name))
+        if rows := part.row_estimate if is_large else fetch_value(connection, count):
+            listed = "SELECT string_agg(quote_ident(name), ', ') FROM unnest(%s) AS name"
+            stored = [name for name, how in partitions.generated_kinds(connection, parent).items() if not how]
+            columns = fetch_value(connection, listed, (stored,))
+            table, whole = (
+                fetch_value(connection, "SELECT %s::regclass::text", (partitions.regclass(name),))
+                for name in (part.name, parent)
+            )
+            yield (
+                f"{part.name} has {'about ' * is_large}{plural(rows, 'row')} that can never move, "
+                "because the partition is from MINVALUE or to MAXVALUE",
+                f"Run `BEGIN; ALTER TABLE {whole} DETACH PARTITION {table}; INSERT INTO {whole} ({columns}) "
+                f"OVERRIDING SYSTEM VALUE SELECT {columns} FROM {table}; COMMIT`, and `tiering install` to divide "
+                "the rows into units. See docs/runbooks/stuck-unit.md.",
+            )
