@@ -125,34 +125,34 @@ def _named(step: MoveStep) -> Callable[..., str]:
 @task(name="seal units", task_run_name=_named(MoveStep.SEAL), **EFFECT)
 def seal(group: Upstream) -> State[MoveGroup]:
     """Block writes to the units' rows."""
-    return _take(MoveStep.SEAL, group_of(group))
+    return _run_group_step(MoveStep.SEAL, group_of(group))
 
 
 @task(name="check units", task_run_name=_named(MoveStep.CHECK), **EFFECT)
 def check(group: Upstream) -> State[MoveGroup]:
-    """Run each unit's checkpoint, and quarantine the units that fail it."""
-    return _take(MoveStep.CHECK, group_of(group))
+    """Run each unit's checkpoint, and quarantine the units that fail it. An export is written in the same pass."""
+    return _run_group_step(MoveStep.CHECK, group_of(group))
 
 
 @task(name="copy units", task_run_name=_named(MoveStep.COPY), **EFFECT)
 def copy(group: Upstream) -> State[MoveGroup]:
-    """Write each unit's new copy, which readers do not see yet."""
-    return _take(MoveStep.COPY, group_of(group))
+    """Write each unit's new copy, which readers do not see yet, unless the check step has written it."""
+    return _run_group_step(MoveStep.COPY, group_of(group))
 
 
 @task(name="verify units", task_run_name=_named(MoveStep.VERIFY), **EFFECT)
 def verify(group: Upstream) -> State[MoveGroup]:
     """Compare each new copy with its source."""
-    return _take(MoveStep.VERIFY, group_of(group))
+    return _run_group_step(MoveStep.VERIFY, group_of(group))
 
 
 @task(name="commit units", task_run_name=_named(MoveStep.COMMIT), **EFFECT)
 def commit(group: Upstream) -> State[MoveGroup]:
     """Make each new copy the authoritative one, and leave the old one to the sweep."""
-    return _take(MoveStep.COMMIT, group_of(group))
+    return _run_group_step(MoveStep.COMMIT, group_of(group))
 
 
-def _take(step: MoveStep, group: MoveGroup) -> State[MoveGroup]:
+def _run_group_step(step: MoveStep, group: MoveGroup) -> State[MoveGroup]:
     """Run one step for a group, and return the task's state with the units that go on.
 
     Raises:
@@ -166,10 +166,10 @@ def _take(step: MoveStep, group: MoveGroup) -> State[MoveGroup]:
         with opened() as stores:
             outcome = run_step(stores, step, tuple(group.units), group.now, group.owner, report.show_quarantine)
     except UnitsFailed as exc:
-        raise StepFailed(exc.message, _after(group, exc.outcome)) from exc
+        raise StepFailed(exc.message, _group_after(group, exc.outcome)) from exc
     except Exception as exc:  # it applies to every unit: a server is away, or the stores have diverged
         raise StepFailed(str(exc), group.after((), dict.fromkeys(group.units, exc), {})) from exc
-    left = _after(group, outcome)
+    left = _group_after(group, outcome)
     leased = f"; {len(outcome.leased)} leased by another run" if outcome.leased else ""
     if held := [str(group.units[move_id]) for move_id in outcome.done if move_id not in left.units]:
         message = f"{len(held)} in quarantine: {abbreviate(held)}; {len(left.units)} passed{leased}"
@@ -179,7 +179,7 @@ def _take(step: MoveStep, group: MoveGroup) -> State[MoveGroup]:
     return Completed(message=plural(len(left.units), "unit") + leased, data=left)
 
 
-def _after(group: MoveGroup, outcome: GroupOutcome) -> MoveGroup:
+def _group_after(group: MoveGroup, outcome: GroupOutcome) -> MoveGroup:
     return group.after(outcome.remaining, outcome.failed, outcome.leased)
 
 

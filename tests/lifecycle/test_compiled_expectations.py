@@ -70,7 +70,7 @@ def in_arrow(connection, checks):
     compiled = [
         check
         for check in checks.compiled
-        if can_evaluate(check, checks.dataset)
+        if can_evaluate(check, checks.dataset.key)
         if check.operation is not CheckOperation.UNIQUE and not exact & set(check.expectation.columns)
     ]
     expectations = tuple(check.expectation for check in compiled)

@@ -167,7 +167,7 @@ def test_a_unit_without_rows_passes_row_wise_expectations():
     ],
 )
 def test_an_expectation_that_cannot_run_is_named(expectation, form, message, capsys):
-    [problem] = in_gx.find_problems([expect("column_to_exist", column="a"), expectation], form)
+    [problem] = in_gx.find_problems([expect("column_to_exist", column="a"), expectation], has_sql=form is Form.TABLE)
     assert problem.startswith(expectation["type"])
     assert message in problem
     assert capsys.readouterr().out == ""

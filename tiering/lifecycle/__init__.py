@@ -1,6 +1,6 @@
 """The data lifecycle: move units between the hot, warm and cold tiers, verify each copy, and expire old data.
 
-The driver of a move is at the top. Read api.py, then steps.py, effects.py and one transition, such as
+The driver of a move is at the top. Read api.py, then steps.py, movers.py, effects.py and one transition, such as
 tables/warm_to_cold.py. The folders hold the rest by subject:
 
 - what is due: plan/ (pure) and planning/

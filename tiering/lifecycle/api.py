@@ -16,6 +16,7 @@ from tiering import errors
 from tiering.lifecycle.cancel import cancel_if_abandoned, emptied_moves
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.movers import mover_of
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.steps import MoveStep, group_moves
 from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, verdict_of
@@ -25,11 +26,10 @@ from tiering.lifecycle.planning.survey import plan_dataset as plan_dataset
 from tiering.lifecycle.planning.survey import survey as survey
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.rows.return_rows import resume_return
-from tiering.lifecycle.steps import GroupOutcome, StepResult, retire_source, run_group
-from tiering.model import Dataset, Form, Move, Plan, Receipt, State, Transition, Unit
+from tiering.lifecycle.steps import GroupOutcome, StepResult, run_group
+from tiering.model import Dataset, Move, Plan, Receipt, State, Transition, Unit
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
 
 
 def begin_moves(stores: Stores, plan: Plan) -> list[int]:
@@ -106,23 +106,9 @@ def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> 
         cancel_if_abandoned(MoveContext(stores, dataset, record, now, owner))
     for record in moves:
         resume_return(MoveContext(stores, dataset, record, now, owner))
-    if dataset.form is not Form.DOCUMENTS and stores.is_one_database:
-        return 0
-    committed = stores.ledger.moves(dataset.name, [State.COMMITTED])
-    if dataset.form is Form.DOCUMENTS:
-        committed = [record for record in committed if record.details.has_unretired_source]
-        for record in committed:
-            run_moves(stores, [record.move_id], now, owner, [MoveStep.COMMIT])
-        return len(committed)
-    sealed = partitions.sealed_parent(dataset.name)
-    with stores.hot.transaction("list", sealed, read_only=True) as connection:
-        attached = set(partitions.children(connection, sealed))
-    committed = [record for record in committed if record.source in attached]
-    if committed:
-        marks.guard_move(stores, f"moves of {dataset.name}", marks.stores_of(stores, dataset), advances=True)
-    for record in committed:
-        retire_source(MoveContext(stores, dataset, record, now, owner))
-    return len(committed)
+    return mover_of(dataset).retire_leftover_sources(
+        stores, dataset, now, owner, lambda move_id: run_moves(stores, [move_id], now, owner, [MoveStep.COMMIT])
+    )
 
 
 def receipt(stores: Stores, move_id: int) -> Receipt:

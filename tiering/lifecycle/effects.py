@@ -35,4 +35,12 @@ class CheckedTransitionEffects(TransitionEffects, Protocol):
     """A transition that puts rows in a new place, and therefore validates their quality between seal and copy."""
 
     def check(self, work: MoveContext) -> CheckpointReport:
-        """Run the checkpoint. To read the rows only once, it may make the copy as well (`work.made_at`)."""
+        """Run the checkpoint. Writes nothing."""
+
+
+@runtime_checkable
+class SinglePassTransitionEffects(TransitionEffects, Protocol):
+    """A transition that reads its rows only once, and validates them while it copies them (decision 14)."""
+
+    def check_and_copy(self, work: MoveContext) -> CheckpointReport:
+        """Run the checkpoint, and keep the copy if it passes. `copy` is called only if no copy was recorded here."""

@@ -14,8 +14,8 @@ from psycopg2.extensions import connection as Connection
 
 import tiering.sql
 from tiering import errors
-from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.definitions.pin import apply_edits, pin_definition
+from tiering.lifecycle.definitions.check import DefinitionCheck, require_definition
+from tiering.lifecycle.definitions.pin import apply_edits, apply_table_edits, pin_definition
 from tiering.lifecycle.documents import locations, times
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.planning.survey import late_units, read_grid
@@ -118,37 +118,44 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         SchemaMismatch: the hot table is unsuitable (hot_table.py), or a column changed its type.
         PolicyError: rows have moved under another definition of the dataset.
     """
-    check = require_definition(stores, dataset)
+    installers = {Form.TABLE: _install_table, Form.DOCUMENTS: _install_collections, Form.FILES: _install_files}
+    return installers[dataset.form](stores, dataset, require_definition(stores, dataset))
+
+
+def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> tuple[Column, ...]:
     if check.edits:
-        apply_edits(stores, dataset, check)
-    columns = _install_dataset(stores, dataset)
-    if dataset.form is Form.DOCUMENTS:  # its collection may be new
-        identity = stores.hot_documents.identity(dataset.hot_collection)
-        check = replace(check, present=replace(check.present, source_identity=identity))
-    pin_definition(stores, dataset, check)
-    return columns
-
-
-def _install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
-    if dataset.form is Form.DOCUMENTS:
-        times.forget_formats(stores, dataset)
-        indexed = [field.path for field in dataset.fields if field.name in dataset.index]
-        for place in (locations.hot(stores, dataset), locations.warm(stores, dataset)):
-            place.documents.prepare(place.collection, place.time_field, indexed)
-            place.documents.prepare_undated(place.collection, place.time_field)
-        if dataset.collection:
-            indexes = stores.hot_documents.indexes(dataset.collection)
-            stores.warm_documents.copy_indexes(locations.warm(stores, dataset).collection, indexes)
-        return document_columns(dataset)
-    if dataset.form is Form.FILES:
-        return ()
+        apply_table_edits(stores, dataset, check)
     layout = _record_layout(stores, dataset)
     require_tierable(stores, dataset, layout.live)
     table_layout = read_table_layout(stores, dataset)
     table_layout.prepare_table(stores)
     follow_columns(stores, dataset, layout)
     table_layout.install_late_guard(stores, layout.live)
+    pin_definition(stores, dataset, check)
     return layout.live
+
+
+def _install_collections(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> tuple[Column, ...]:
+    if check.edits:
+        apply_edits(stores, dataset, check, column_types={})
+    times.forget_formats(stores, dataset)
+    indexed = [field.path for field in dataset.fields if field.name in dataset.index]
+    for place in (locations.hot(stores, dataset), locations.warm(stores, dataset)):
+        place.documents.prepare(place.collection, place.time_field, indexed)
+        place.documents.prepare_undated(place.collection, place.time_field)
+    if dataset.collection:
+        indexes = stores.hot_documents.indexes(dataset.collection)
+        stores.warm_documents.copy_indexes(locations.warm(stores, dataset).collection, indexes)
+    identity = stores.hot_documents.identity(dataset.hot_collection)  # the collection may be new
+    pin_definition(stores, dataset, replace(check, present=replace(check.present, source_identity=identity)))
+    return document_columns(dataset)
+
+
+def _install_files(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> tuple[Column, ...]:
+    if check.edits:
+        apply_edits(stores, dataset, check, column_types={})
+    pin_definition(stores, dataset, check)
+    return ()
 
 
 def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> None:

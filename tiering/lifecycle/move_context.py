@@ -16,8 +16,7 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait
 from tiering import errors
 from tiering.lifecycle.schema import columns
 from tiering.lifecycle.schema.columns import ColumnLayout
-from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, State, Tier, Transition, Unit
-from tiering.stores.bson.columns import document_columns
+from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, State, Tier, Transition, Unit
 from tiering.stores.ledger import units
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, MoveUpdate, UnitRecord
@@ -35,13 +34,6 @@ Second = TypeVar("Second")
 def made_at(state: State) -> MoveDetails:
     """Return the details that record whether the check step made the copy, given the move's state afterwards."""
     return MoveDetails(is_copied_at_check=state is State.SEALED or None)
-
-
-def copied_at_check(work: MoveContext) -> MoveRecord | None:
-    """Advance the move to COPIED if its check step made the copy. Return None if a copy is still needed."""
-    if not work.record.details.is_copied_at_check:
-        return None
-    return work.advance_and_commit(State.COPIED, details=MoveDetails(is_copied_at_check=None))
 
 
 def require_no_hold(work: MoveContext, connection: Connection, operation: str = "expire") -> None:
@@ -127,8 +119,6 @@ class MoveContext:
         Raises:
             IncompatibleColumns: a type changed in a way that the stored data cannot follow.
         """
-        if self.dataset.form is Form.DOCUMENTS:
-            return document_columns(self.dataset)
         return self._layout().require_compatible()
 
     def stored_columns(self) -> tuple[Column, ...]:

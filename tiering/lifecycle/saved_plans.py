@@ -19,20 +19,15 @@ from pathlib import Path
 from typing import Any
 
 from tiering import errors
-from tiering.lifecycle.documents import locations
-from tiering.lifecycle.documents.times import suggest_format
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.estimates import MoveEstimate, MoveEstimator, MoveSample, PlanTotals, learn
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
-from tiering.lifecycle.planning.survey import dataset_named, pins_of, plan_dataset, survey
+from tiering.lifecycle.planning.survey import dataset_named, pins_of, plan_dataset, survey, surveyor_of
 from tiering.lifecycle.retention import unusual_expiry
-from tiering.lifecycle.schema.table_layout import table_layout_of
-from tiering.model import Dataset, Form, Move, Plan, Reason, Receipt, Residence, State, Stay, Transition, Unit
-from tiering.model.text import plural
+from tiering.model import Dataset, Move, Plan, Reason, Receipt, Residence, State, Stay, Transition, Unit
 from tiering.stores.ledger import survey as records
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
 
 log = logging.getLogger(__name__)
 
@@ -141,30 +136,14 @@ def _estimates(estimator: MoveEstimator, surveyed: SurveyedDataset) -> list[Move
 
 def notes_of(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
     """Report a dataset's rows that belong to no unit. Read-only."""
-    count, text, advice = 0, "", ""
     if dataset.parent:
         return (Reason("child", f"its rows leave {dataset.table} with their parent rows in {dataset.parent.name}"),)
-    if dataset.form is Form.DOCUMENTS:
-        place = locations.hot(stores, dataset)
-        count = place.documents.undated(place.collection, place.time_field)
-        text = f"{plural(count, 'document')} without a date from year 1 to 9999 in {dataset.time_column}"
-        advice = suggest_format(stores, dataset) if count else ""
-    elif dataset.form is Form.TABLE:
-        with stores.hot.transaction("count", dataset.name, read_only=True) as connection:
-            count = records.undated_rows(connection, partitions.late_partition(connection, dataset), dataset)
-        text = f"{plural(count, 'row')} with a time outside the calendar (infinity, BC, year 9999 or later)"
-        text += " or without a time" if dataset.table else ""
-    text += "; such data never ages and stays hot" + (f". {advice.removesuffix('.')}" if advice else "")
-    undated = (Reason("undated", text),) if count else ()
-    return undated + unmovable_of(stores, dataset)
+    return surveyor_of(stores, dataset).explain_undated() + unmovable_of(stores, dataset)
 
 
 def unmovable_of(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
     """Report a dataset's partitions that can never move, or the obstacles of an ordinary table. Read-only."""
-    if dataset.form is not Form.TABLE:
-        return ()
-    with stores.hot.transaction("count", dataset.name, read_only=True) as connection:
-        return table_layout_of(connection, dataset).explain_unmovable(connection)
+    return surveyor_of(stores, dataset).explain_unmovable()
 
 
 # --- the document -----------------------------------------------------------------------------------------------

@@ -4,8 +4,8 @@
 Steps are idempotent: one whose state has already been reached returns at once, so any process can repeat any step after
 a crash. `run_group` runs the steps in order in this process; the flows run each as a task (flows/lifecycle.py).
 
-Every step first checks the high-water marks (marks.py). The commit step writes one mark before the group's commits,
-to reveal a restore that loses a copy, and one before any source is retired, to reveal a restore that loses a commit.
+Every step first checks the high-water marks (integrity/marks.py). The commit step writes one mark before the group's
+commits, to reveal a restore that loses a copy, and one before any source is retired, to reveal one that loses a commit.
 """
 
 from __future__ import annotations
@@ -20,51 +20,21 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointReport
-from tiering.lifecycle.checkpoints.trial import require_runnable
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.documents import collections
-from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
-from tiering.lifecycle.documents.merge import DocumentMerge
-from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold
-from tiering.lifecycle.effects import CheckedTransitionEffects, TransitionEffects
-from tiering.lifecycle.files import FileTransition
+from tiering.lifecycle.effects import CheckedTransitionEffects, SinglePassTransitionEffects, TransitionEffects
 from tiering.lifecycle.integrity import marks, validation_results
-from tiering.lifecycle.lake.archive import LakeObjectArchival
-from tiering.lifecycle.move_context import MoveContext, retrying
-from tiering.lifecycle.plan.marks import LAKE
+from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.movers import mover_of, retry_conflicts
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.planning.survey import dataset_named
-from tiering.lifecycle.retention.expire import UnitExpiry
 from tiering.lifecycle.rows.return_rows import return_quarantined, takes_rows
 from tiering.lifecycle.schema import columns
-from tiering.lifecycle.tables import hot_to_warm
-from tiering.lifecycle.tables.compress import TableCompression
-from tiering.lifecycle.tables.hot_to_warm import TableHotToWarm
-from tiering.lifecycle.tables.merge import TableMerge
-from tiering.lifecycle.tables.warm_to_cold import TableWarmToCold
-from tiering.model import Form, State, Transition
+from tiering.model import State, Transition
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, STEPS, MoveRecord
 from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
-
-EFFECTS: dict[tuple[Form, Transition], TransitionEffects] = {
-    (Form.TABLE, Transition.HOT_TO_WARM): TableHotToWarm(),
-    (Form.TABLE, Transition.MERGE): TableMerge(),
-    (Form.TABLE, Transition.COMPRESS): TableCompression(),
-    (Form.TABLE, Transition.WARM_TO_COLD): TableWarmToCold(),
-    (Form.TABLE, Transition.ARCHIVE): LakeObjectArchival(),
-    (Form.TABLE, Transition.EXPIRE): UnitExpiry(),
-    (Form.DOCUMENTS, Transition.HOT_TO_WARM): DocumentHotToWarm(),
-    (Form.DOCUMENTS, Transition.MERGE): DocumentMerge(),
-    (Form.DOCUMENTS, Transition.WARM_TO_COLD): DocumentWarmToCold(),
-    (Form.DOCUMENTS, Transition.ARCHIVE): LakeObjectArchival(),
-    (Form.DOCUMENTS, Transition.EXPIRE): UnitExpiry(),
-    (Form.FILES, Transition.ARCHIVE): FileTransition(),
-    (Form.FILES, Transition.EXPIRE): FileTransition(),
-}
-"""What implements each transition for each kind of dataset."""
 
 REACHES = {
     MoveStep.SEAL: State.SEALED,
@@ -75,9 +45,6 @@ REACHES = {
 """The state after each step. A check leaves the move SEALED and sets `is_checked` in its details."""
 
 NAMED_MAX = 5
-
-_retry_conflicts = retrying(errors.CommitConflict, attempts=8, pause=0.05)
-"""Conflicts on a lock or the Iceberg pointer clear in milliseconds; Prefect's retries would take minutes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,20 +138,23 @@ def run_step(
         checked(dataset)
         return MoveContext(stores, dataset, record, now, owner, layout)
 
-    guard_before_effects, guard_after_commits = _restore_guard(stores, step), _restore_guard(stores, step)
+    guard_before_effects, guard_after_commits = _RestoreGuard(stores, step), _RestoreGuard(stores, step)
     with stores.ledger.leases(move_ids, owner) as leases:
         for move_id in move_ids:
             with _collecting(move_id, leased, failed):
                 work = work_of(_require_runnable(leases[move_id]))
-                needs = _needs(work) if step is MoveStep.COMMIT or work.dataset.form is Form.DOCUMENTS else frozenset()
-                writes_mark = step is MoveStep.COMMIT and work.record.state is State.VERIFIED and bool(needs)
-                guard_before_effects(needs, writes_mark)
+                mover = mover_of(work.dataset)
+                guarded = mover.changed_stores(work) if step in mover.guarded_steps else frozenset()
+                writes_mark = step is MoveStep.COMMIT and work.record.state is State.VERIFIED and bool(guarded)
+                guard_before_effects.check_marks(guarded, advances=writes_mark)
                 done[move_id] = _check(work) if step is MoveStep.CHECK else _advance(work, step)
         for move_id, result in list(done.items()):
             if step is MoveStep.COMMIT and result.record.state is State.COMMITTED:
                 with _collecting(move_id, leased, failed):
-                    guard_after_commits(_needs(work_of(result.record)), True)
-                    retire_source(work_of(result.record))
+                    work = work_of(result.record)
+                    mover = mover_of(work.dataset)
+                    guard_after_commits.check_marks(mover.changed_stores(work), advances=True)
+                    mover.retire_source(work)
     done = {move_id: result for move_id, result in done.items() if move_id not in leased and move_id not in failed}
     if seconds := {move_id: result.seconds for move_id, result in done.items() if result.seconds is not None}:
         stores.ledger.note_seconds(step, seconds)
@@ -210,22 +180,17 @@ def _collecting(move_id: int, leased: dict[int, errors.LeaseHeld], failed: dict[
         failed[move_id] = exc
 
 
-def _restore_guard(stores: Stores, step: MoveStep) -> Callable[[frozenset[str], bool], None]:
-    """Return a function that checks the marks, and optionally advances them, once for all moves with equal needs."""
-    return functools.cache(lambda needs, advances: marks.guard_move(stores, step, needs, advances=advances))
+class _RestoreGuard:
+    """Checks the high-water marks, and optionally advances them, once for all moves that change the same stores."""
 
+    def __init__(self, stores: Stores, step: MoveStep) -> None:
+        self._stores, self._step = stores, step
+        self._passed: set[tuple[frozenset[str], bool]] = set()
 
-def _needs(work: MoveContext) -> frozenset[str]:
-    """Name the stores outside the ledger's database that a move changes. Any other store may be down meanwhile."""
-    record = work.record
-    if record.transition is Transition.ARCHIVE or work.dataset.form is Form.FILES:
-        return frozenset({LAKE})
-    lake = {LAKE} if "s3://" in record.source + record.target else set()
-    is_warm_only = work.dataset.form is Form.TABLE and record.transition in (
-        Transition.COMPRESS,
-        Transition.WARM_TO_COLD,
-    )
-    return frozenset(lake) if is_warm_only else marks.stores_of(work.stores, work.dataset) | lake
+    def check_marks(self, changed_stores: frozenset[str], *, advances: bool) -> None:
+        if (changed_stores, advances) not in self._passed:
+            marks.guard_move(self._stores, self._step, changed_stores, advances=advances)
+            self._passed.add((changed_stores, advances))
 
 
 def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) -> MoveRecord:
@@ -240,7 +205,21 @@ def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) ->
 
 
 def _effects_of(work: MoveContext) -> TransitionEffects:
-    return EFFECTS[work.dataset.form, work.record.transition]
+    return mover_of(work.dataset).effects[work.record.transition]
+
+
+def _checkpoint_of(work: MoveContext) -> Callable[[MoveContext], CheckpointReport] | None:
+    """Return what the check step runs; None if the transition has no checkpoint."""
+    effects = _effects_of(work)
+    if isinstance(effects, SinglePassTransitionEffects):
+        return effects.check_and_copy
+    return effects.check if isinstance(effects, CheckedTransitionEffects) else None
+
+
+def _copy_unless_copied(work: MoveContext) -> MoveRecord:
+    if work.record.details.is_copied_at_check:
+        return work.advance_and_commit(State.COPIED, details=MoveDetails(is_copied_at_check=None))
+    return _effects_of(work).copy(work)
 
 
 def _check(work: MoveContext) -> StepResult:
@@ -248,13 +227,13 @@ def _check(work: MoveContext) -> StepResult:
     record = work.record
     if record.state is not State.SEALED or record.details.is_checked:
         return StepResult(record)
-    if not isinstance(effects := _effects_of(work), CheckedTransitionEffects):
+    if (checkpoint := _checkpoint_of(work)) is None:
         return StepResult(record)
     began = time.perf_counter()
     try:
         if not record.forced_because:
-            _require_suite(work)
-        report = _retry_conflicts(effects.check, work)
+            mover_of(work.dataset).require_suite(work)
+        report = retry_conflicts(checkpoint, work)
     except errors.IncompatibleColumns as exc:
         return StepResult(_quarantine(work, str(exc), record.state))
     seconds = time.perf_counter() - began
@@ -281,13 +260,6 @@ def _without_samples(report: CheckpointReport) -> CheckpointReport:
     return replace(report, failures=tuple(replace(one, samples=()) for one in report.failures), validation=None)
 
 
-def _require_suite(work: MoveContext) -> None:
-    """Raise PolicyError if the dataset's suite cannot run. That is no reason to seal or quarantine a unit."""
-    is_warm = work.dataset.form is Form.TABLE and work.record.transition is Transition.WARM_TO_COLD
-    found, server = (work.stored_columns(), work.stores.warm) if is_warm else (work.columns(), work.stores.hot)
-    require_runnable(work.dataset, found, server)
-
-
 def _advance(work: MoveContext, step: MoveStep) -> StepResult:
     """Perform a step's effect, which advances the move to the step's state.
 
@@ -304,22 +276,22 @@ def _advance(work: MoveContext, step: MoveStep) -> StepResult:
             state.lower(), str(record), f"the move is {record.state}, not {previous}", "Run the steps in order."
         )
     effects = _effects_of(work)
-    has_checkpoint = isinstance(effects, CheckedTransitionEffects)
+    has_checkpoint = _checkpoint_of(work) is not None
     if step is MoveStep.COPY and has_checkpoint and not record.details.is_checked:
         raise errors.PermanentError("copy", str(record), "not checked yet", "Run the checkpoint first.")
-    if step is MoveStep.SEAL and work.dataset.form is Form.DOCUMENTS:
-        _retire_earlier_sources(work)
+    if step is MoveStep.SEAL:
+        mover_of(work.dataset).prepare_seal(work)
     began = time.perf_counter()
     try:
         if step is MoveStep.SEAL and has_checkpoint:
-            _require_suite(work)
+            mover_of(work.dataset).require_suite(work)
         by_step = {
             MoveStep.SEAL: effects.seal,
-            MoveStep.COPY: effects.copy,
+            MoveStep.COPY: _copy_unless_copied,
             MoveStep.VERIFY: effects.verify,
             MoveStep.COMMIT: effects.commit,
         }
-        done = _retry_conflicts(by_step[step], work)
+        done = retry_conflicts(by_step[step], work)
     except errors.IncompatibleColumns as exc:
         # After its release, the move resumes from the last state in which its rows were untouched.
         resume_at = State.SEALED if record.has_reached(State.SEALED) else State.PLANNED
@@ -360,33 +332,3 @@ def _quarantine(
             validation_results.store(connection, record, report.validation, report.passed)
     log.warning("quarantined move=%s problem=%s", record, problem)
     return return_quarantined(work.at(record)) if returns_rows else record
-
-
-def retire_source(work: MoveContext) -> None:
-    """Hide a committed move's source from readers. If a reader's lock prevents this, the next run does it.
-
-    The caller has advanced the high-water marks since the commit.
-    """
-    if work.dataset.form is Form.FILES or work.record.transition is Transition.ARCHIVE:
-        return
-    retire = collections.retire_source if work.dataset.form is Form.DOCUMENTS else hot_to_warm.retire_source
-    with contextlib.suppress(errors.CommitConflict):
-        _retry_conflicts(retire, work)
-
-
-def _retire_earlier_sources(work: MoveContext) -> None:
-    """Finish retiring the sources of the unit's earlier moves, whichever run committed them.
-
-    Retiring removes the documents that equal a move's copy, so it must happen while readers still use that copy.
-
-    Raises:
-        LeaseHeld: another run is retiring a source; retry.
-    """
-    ledger = work.stores.ledger
-    for earlier in ledger.moves(work.dataset.name, [State.COMMITTED], work.unit.begin):
-        if earlier.details.has_unretired_source:
-            with ledger.lease(earlier.move_id, work.owner) as record:
-                marks.guard_move(work.stores, MoveStep.SEAL, _needs(work.at(record)), advances=True)
-                retire_source(work.at(record))
-            if ledger.move(earlier.move_id).details.has_unretired_source:
-                raise errors.CommitConflict("seal", str(work.record), f"the source of {earlier} is not retired yet")

@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tiering.lifecycle.checkpoints.gx import LOCK, expectation_of, prepare
-from tiering.model import Form
 from tiering.model.text import one_line
 
 PANDAS_ONLY = frozenset(
@@ -57,14 +56,14 @@ def columns_read(expectations: Sequence[Mapping[str, Any]]) -> frozenset[str] | 
     return frozenset(names)
 
 
-def find_problems(expectations: Sequence[Mapping[str, Any]], form: Form) -> list[str]:
-    """Describe each expectation that Great Expectations rejects, or cannot evaluate on a dataset of this form."""
+def find_problems(expectations: Sequence[Mapping[str, Any]], *, has_sql: bool) -> list[str]:
+    """Describe each expectation that Great Expectations rejects, or that needs SQL where there is none."""
     prepare()
-    found = ((one, _problem(one, form)) for one in expectations)
+    found = ((one, _problem(one, has_sql=has_sql)) for one in expectations)
     return [f"{one['type']}: {problem}" for one, problem in found if problem]
 
 
-def _problem(expectation: Mapping[str, Any], form: Form) -> str:
+def _problem(expectation: Mapping[str, Any], *, has_sql: bool) -> str:
     from great_expectations.exceptions.exceptions import GreatExpectationsError
     from great_expectations.expectations.registry import list_registered_expectation_implementations
 
@@ -74,7 +73,7 @@ def _problem(expectation: Mapping[str, Any], form: Form) -> str:
         return "unknown expectation" + (f" (did you mean {close[0]}?)" if close else "")
     if kind in OTHER_SOURCE:
         return "a checkpoint has no second data source. For a table, use unexpected_rows_expectation with a query"
-    if kind in SQL_ONLY and form is not Form.TABLE:
+    if kind in SQL_ONLY and not has_sql:
         return "it needs SQL, and documents are validated with pandas. Use a regular expression instead"
     if any(isinstance(value, dict) and "$PARAMETER" in value for value in expectation.get("kwargs", {}).values()):
         return "a checkpoint has no suite parameters. Write the value in place of $PARAMETER"

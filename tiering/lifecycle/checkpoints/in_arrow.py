@@ -40,7 +40,7 @@ from tiering.lifecycle.checkpoints.report import (
     UnitMeasurements,
     build_report,
 )
-from tiering.model import Column, Dataset, Form, Kind
+from tiering.model import Column, Kind
 from tiering.policy.spans import EPOCH
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX
 
@@ -51,13 +51,13 @@ _VIOLATED_BY = {">": pc.less_equal, ">=": pc.less, "<": pc.greater_equal, "<=": 
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
 
 
-def can_evaluate(check: CompiledCheck, dataset: Dataset) -> bool:
-    """Return whether Arrow gives the result that Great Expectations gives for this dataset."""
+def can_evaluate(check: CompiledCheck, unique_key: Collection[str]) -> bool:
+    """Return whether Arrow gives the result that Great Expectations gives, for rows known to have this key."""
     operation, columns = check.operation, check.columns
     if operation in (CheckOperation.NULL, CheckOperation.ROW_COUNT, CheckOperation.EXISTS):
         return True
-    if operation is CheckOperation.UNIQUE:  # the caller guarantees the key
-        return set(check.expectation.columns) >= ({"_id"} if dataset.form is Form.DOCUMENTS else set(dataset.key))
+    if operation is CheckOperation.UNIQUE:
+        return set(check.expectation.columns) >= set(unique_key)
     if any(column.kind is Kind.EXACT_TEXT or column.precision > DECIMAL64_DIGITS_MAX for column in columns):
         return False
     if operation is CheckOperation.REGEX:  # PostgreSQL and each version of pandas have their own dialects

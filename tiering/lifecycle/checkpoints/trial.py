@@ -92,7 +92,7 @@ def _find_problems(dataset: Dataset, suite: Suite, columns: Sequence[Column], se
         absent = missing_columns(one, by_name)
         problems += describe_missing(dataset, absent, list(by_name))
         check = compile_expectation(one, by_name, dataset.key)
-        is_compiled = check is not None and (dataset.form is Form.TABLE or can_evaluate(check, dataset))
+        is_compiled = check is not None and (dataset.form is Form.TABLE or can_evaluate(check, ("_id",)))
         others += [] if absent or is_compiled else [one]
     problems += _invalid(others, dataset.form)
     if not problems and dataset.form is Form.DOCUMENTS:
@@ -107,7 +107,7 @@ def _invalid(expectations: Sequence[Expectation], form: Form) -> tuple[str, ...]
     """Describe unknown types and bad arguments. Great Expectations notices reversed bounds only when it runs."""
     if not expectations:
         return ()
-    problems = in_gx.find_problems([one.to_json() for one in expectations], form)
+    problems = in_gx.find_problems([one.to_json() for one in expectations], has_sql=form is Form.TABLE)
     for one in expectations:
         lowest, highest = one.kwargs.get("min_value"), one.kwargs.get("max_value")
         if isinstance(lowest, int | float) and isinstance(highest, int | float) and lowest > highest:

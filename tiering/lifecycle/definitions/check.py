@@ -45,13 +45,8 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
     """
     with stores.warm.transaction("read the definition of", dataset.name, read_only=True) as connection:
         definitions, unpinned = ledger.read_definitions(connection)
-    pinned, present = definitions.get(dataset.name), Definition.of(dataset)
-    names: Mapping[str, str] = {}
-    if dataset.form is Form.TABLE:
-        present, names = _identify_table(stores, dataset, present)
-    elif dataset.form is Form.DOCUMENTS and (pinned is None or pinned.source != present.source):
-        with suppress(errors.SettingsError):  # no MongoDB is configured, which only work on the documents needs
-            present = replace(present, source_identity=stores.hot_documents.identity(dataset.hot_collection))
+    pinned, source = definitions.get(dataset.name), _SOURCES[dataset.form](stores, dataset)
+    present, names = source.identify(pinned)
     for name, identity in unpinned.items():
         definitions[name] = Definition("postgresql", source_identity=without_timeline(identity))
     for other in plan.find_namesakes(dataset.name, present, definitions, stores.policies):
@@ -62,10 +57,10 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
         if units := count_dependent_units(stores, dataset.name):
             raise plan.refuse_state(dataset.name, dataset.state, units)
         return DefinitionCheck(pinned, present, present, ())
-    recorded = plan.follow_renames(pinned or evidence.recover(stores, dataset, present, names), present, names)
+    recorded = plan.follow_renames(pinned or source.recover(present, names), present, names)
     edits = plan.find_edits(recorded, present)
     require_harmless(stores, dataset, recorded, edits)
-    require_format(stores, dataset)
+    source.require_time_format()
     return DefinitionCheck(pinned, recorded, present, edits)
 
 
@@ -99,27 +94,69 @@ def _count_sealed(stores: Stores, name: str, *, is_child: bool) -> int:
         return sum(partitions.has_rows(connection, table) for table in found)
 
 
-def _identify_table(stores: Stores, dataset: Dataset, named: Definition) -> tuple[Definition, dict[str, str]]:
-    """Add the identities to a table's definition. Also return identity → name of every column that it could name."""
-    identities: dict[str, dict[str, str]] = {}
-    source_identity = ""
-    with stores.hot.transaction("identify", dataset.name, read_only=True) as connection:
-        for table in dict.fromkeys((dataset.root.hot_table, dataset.hot_table)):
-            columns = partitions.numbered_columns(connection, table)
-            source_identity = without_timeline(identity_of(connection, table)) if columns else ""
-            identities[table] = {name: f"{source_identity}/{attnum}" for attnum, name, _, _ in columns}
+@dataclass(frozen=True)
+class _DatasetSource:
+    """What the stores know of a dataset's definition. Of files they know nothing."""
 
-    def identified(column: PinnedColumn, table: str) -> PinnedColumn:
-        return replace(column, identity=identities[table].get(column.name, ""))
+    stores: Stores
+    dataset: Dataset
 
-    present = replace(
-        named,
-        source_identity=source_identity,
-        time_column=identified(named.time_column, dataset.root.hot_table),
-        key=tuple(identified(column, dataset.hot_table) for column in named.key),
-        subject=identified(named.subject, dataset.root.hot_table),
-    )
-    return present, {identity: name for columns in identities.values() for name, identity in columns.items()}
+    def identify(self, pinned: Definition | None) -> tuple[Definition, Mapping[str, str]]:
+        """Return the policy's definition with identities, and identity → name of every column that it could name."""
+        return Definition.of(self.dataset), {}
+
+    def recover(self, present: Definition, names: Mapping[str, str]) -> Definition:
+        """Return the definition under which the rows moved, for a ledger that has none."""
+        return present
+
+    def require_time_format(self) -> None:
+        """Raise PolicyError if units have recorded a time format that the policy no longer has."""
+
+
+class _TableSource(_DatasetSource):
+    def identify(self, pinned: Definition | None) -> tuple[Definition, Mapping[str, str]]:
+        dataset, named = self.dataset, Definition.of(self.dataset)
+        identities: dict[str, dict[str, str]] = {}
+        source_identity = ""
+        with self.stores.hot.transaction("identify", dataset.name, read_only=True) as connection:
+            for table in dict.fromkeys((dataset.root.hot_table, dataset.hot_table)):
+                columns = partitions.numbered_columns(connection, table)
+                source_identity = without_timeline(identity_of(connection, table)) if columns else ""
+                identities[table] = {name: f"{source_identity}/{attnum}" for attnum, name, _, _ in columns}
+
+        def identified(column: PinnedColumn, table: str) -> PinnedColumn:
+            return replace(column, identity=identities[table].get(column.name, ""))
+
+        present = replace(
+            named,
+            source_identity=source_identity,
+            time_column=identified(named.time_column, dataset.root.hot_table),
+            key=tuple(identified(column, dataset.hot_table) for column in named.key),
+            subject=identified(named.subject, dataset.root.hot_table),
+        )
+        return present, {identity: name for columns in identities.values() for name, identity in columns.items()}
+
+    def recover(self, present: Definition, names: Mapping[str, str]) -> Definition:
+        return evidence.recover_table(self.stores, self.dataset, present, names)
+
+
+class _CollectionSource(_DatasetSource):
+    def identify(self, pinned: Definition | None) -> tuple[Definition, Mapping[str, str]]:
+        present = Definition.of(self.dataset)
+        if pinned is None or pinned.source != present.source:
+            with suppress(errors.SettingsError):  # no MongoDB is configured, which only work on the documents needs
+                identity = self.stores.hot_documents.identity(self.dataset.hot_collection)
+                present = replace(present, source_identity=identity)
+        return present, {}
+
+    def recover(self, present: Definition, names: Mapping[str, str]) -> Definition:
+        return evidence.recover_documents(self.stores, self.dataset, present)
+
+    def require_time_format(self) -> None:
+        require_format(self.stores, self.dataset)
+
+
+_SOURCES = {Form.TABLE: _TableSource, Form.DOCUMENTS: _CollectionSource, Form.FILES: _DatasetSource}
 
 
 def find_refusal(stores: Stores, dataset: Dataset) -> errors.PolicyError | None:

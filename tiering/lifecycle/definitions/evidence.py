@@ -13,7 +13,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.schema.columns import read_layout, recorded_fingerprint
-from tiering.model import Dataset, Form, LakeColumn, StorageClass, Tier
+from tiering.model import Dataset, LakeColumn, StorageClass, Tier
 from tiering.model.definition import Definition, PinnedColumn
 from tiering.stores.arrow.types import columns_in, fields_in
 from tiering.stores.bson.columns import TIME_FIELD_ID
@@ -31,16 +31,14 @@ _PRIMARY_KEY = """SELECT attname FROM pg_index, unnest(indkey) WITH ORDINALITY k
                   ORDER BY place"""
 
 
-def recover(stores: Stores, dataset: Dataset, present: Definition, names: Mapping[str, str]) -> Definition:
-    """Return the definition under which a dataset's rows moved. `names` maps column identities to present names."""
+def recover_table(stores: Stores, dataset: Dataset, present: Definition, names: Mapping[str, str]) -> Definition:
+    """Return the definition under which a table's rows moved. `names` maps column identities to present names."""
     with stores.warm.transaction("read the columns of", dataset.name, read_only=True) as connection:
-        if dataset.form is Form.FILES or not partitions.exists(connection, "tiering.lake_column"):
+        if not partitions.exists(connection, "tiering.lake_column"):
             return present
         source, known = known_columns(connection, dataset.name)
         key = _pinned(connection, partitions.warm_parent(dataset.name), source, known, is_key=True)
         has_moved = bool(count_dependent_units(connection, dataset.name, in_lake=False, all_trash=False))
-    if dataset.form is Form.DOCUMENTS:
-        return _of_documents(stores, dataset, present) if has_moved else present
     if not known or dataset.parent:  # a child's time is checked with its parent's
         return present
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
@@ -94,8 +92,13 @@ def _has_other_fingerprint(stores: Stores, dataset: Dataset) -> bool:
     return bool(expected.differences(found))
 
 
-def _of_documents(stores: Stores, dataset: Dataset, present: Definition) -> Definition:
-    """Take the time field from the newest lake file."""
+def recover_documents(stores: Stores, dataset: Dataset, present: Definition) -> Definition:
+    """Return the definition under which documents moved: the time field is that of the newest lake file."""
+    with stores.warm.transaction("read the columns of", dataset.name, read_only=True) as connection:
+        if not partitions.exists(connection, "tiering.lake_column"):
+            return present
+        if not count_dependent_units(connection, dataset.name, in_lake=False, all_trash=False):
+            return present
     for record in _readable_units(stores, dataset)[-1:]:
         try:
             with stores.objects.open(stores.key(record.location)) as file:

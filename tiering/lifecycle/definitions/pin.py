@@ -9,7 +9,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.definitions.check import DefinitionCheck, count_dependent_units, require_harmless
 from tiering.lifecycle.plan.columns import follows, plan_columns
 from tiering.lifecycle.schema.hot_table import require_tierable
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
 from tiering.stores.ledger.columns import known_columns, put_columns
 from tiering.stores.ledger.definitions import block_new_moves, put_definition
 from tiering.stores.ledger.units import audit
@@ -20,21 +20,21 @@ from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.views import drop_marker
 
 
-def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> None:
+def apply_table_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> None:
+    """Run `apply_edits` if the table fits the new definition. Otherwise raise SchemaMismatch, and change nothing."""
+    with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+        described = [column[1:] for column in hot_columns(connection, dataset)]
+    if described:  # otherwise the installation goes on to report the missing table
+        require_tierable(stores, dataset, plan_columns(described))
+        apply_edits(stores, dataset, check, {name: pg_type for name, pg_type, _ in described})
+
+
+def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck, column_types: dict[str, str]) -> None:
     """Record a definition that differs from the ledger's. Can be killed and repeated.
 
     Raises:
         PolicyError: a move has begun since the check.
-        SchemaMismatch: the table does not fit the new definition. Nothing was changed.
     """
-    is_table = dataset.form is Form.TABLE
-    described = []
-    if is_table:
-        with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-            described = [column[1:] for column in hot_columns(connection, dataset)]
-        if not described:  # the installation goes on to report the missing table
-            return
-        require_tierable(stores, dataset, plan_columns(described))
     keys = {edit.key for edit in check.edits}
     with stores.warm.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         block_new_moves(connection)
@@ -43,8 +43,8 @@ def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> Non
             if check.recorded.source != check.present.source:
                 _release_table(stores, dataset, check.recorded.source)
             drop_companions(stores, connection, dataset, is_child=bool(check.recorded.parent))
-            if is_table and (keys & {"table", "parent"} or dataset.parent):
-                _retire_other_columns(connection, dataset, {name: pg_type for name, pg_type, _ in described})
+            if column_types and (keys & {"table", "parent"} or dataset.parent):
+                _retire_other_columns(connection, dataset, column_types)
         put_definition(connection, dataset.name, check.present)
         details = {edit.key: [edit.recorded, edit.present] for edit in check.edits}
         audit(connection, "tiering", "redefine", dataset.name, None, details)

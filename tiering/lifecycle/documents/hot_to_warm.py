@@ -12,8 +12,8 @@ from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.trash import record_source, trash_location
 from tiering.lifecycle.documents.validate import DocumentValidator
-from tiering.lifecycle.effects import CheckedTransitionEffects
-from tiering.lifecycle.move_context import MoveContext, copied_at_check
+from tiering.lifecycle.effects import SinglePassTransitionEffects
+from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
@@ -21,14 +21,14 @@ from tiering.stores.ledger.trash import is_waiting
 from tiering.stores.pipe import map_behind, read_ahead
 
 
-class DocumentHotToWarm(CheckedTransitionEffects):
+class DocumentHotToWarm(SinglePassTransitionEffects):
     """Moves a range of documents to the warm collection."""
 
     def seal(self, work: MoveContext) -> MoveRecord:
         """Record the source. Writes cannot be blocked, so a document changed later stays and supersedes its copy."""
         return work.advance_and_commit(State.SEALED, source=collections.hot_of(work).collection)
 
-    def check(self, work: MoveContext) -> CheckpointReport:
+    def check_and_copy(self, work: MoveContext) -> CheckpointReport:
         """Copy the unit's documents and validate them on the way. The copy of a unit that fails is removed."""
         validator = DocumentValidator(work)
         try:
@@ -38,8 +38,8 @@ class DocumentHotToWarm(CheckedTransitionEffects):
         return validator.report
 
     def copy(self, work: MoveContext) -> MoveRecord:
-        """Copy the unit's documents, unless the check step already did."""
-        return copied_at_check(work) or _copy(work, None)
+        """Copy the unit's documents without validation."""
+        return _copy(work, None)
 
     def verify(self, work: MoveContext) -> MoveRecord:
         """Read the whole warm range back and compare it with what was copied.

@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from tiering import errors
-from tiering.model import Dataset, Form, TimeFormat, Unit
+from tiering.model import Dataset, TimeFormat, Unit
 from tiering.model.document_time import TimeField, time_field
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, LATEST, unit_of
@@ -37,11 +37,10 @@ def record_format(stores: Stores, dataset: Dataset, unit: Unit, batch: RawBatch)
 
 def require_format(stores: Stores, dataset: Dataset) -> None:
     """Raise PolicyError if documents have moved by a format that the dataset no longer has. Read-only."""
-    if dataset.form is Form.DOCUMENTS:
-        with stores.warm.transaction("read the time format of", dataset.name, read_only=True) as connection:
-            conflict = time_formats.find_conflict(connection, dataset.name, time_field(dataset))
-        if conflict:
-            raise format_changed(dataset, *conflict)
+    with stores.warm.transaction("read the time format of", dataset.name, read_only=True) as connection:
+        conflict = time_formats.find_conflict(connection, dataset.name, time_field(dataset))
+    if conflict:
+        raise format_changed(dataset, *conflict)
 
 
 def format_changed(dataset: Dataset, name: str, zone: str, begin: datetime, count: int) -> errors.PolicyError:

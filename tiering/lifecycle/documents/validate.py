@@ -38,7 +38,7 @@ class DocumentValidator:
             field_columns(dataset),
             work.row_count_before(),
             is_late=self._is_late,
-            accepts=lambda check: can_evaluate(check, dataset),
+            accepts=lambda check: can_evaluate(check, ("_id",)),
         )
         self._rows = ArrowValidator(checks, guaranteed=[INSIDE_UNIT])  # only the unit's time range was queried
         self._untyped = Counter[str]()

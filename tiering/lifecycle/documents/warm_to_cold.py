@@ -13,9 +13,9 @@ from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import record_source
 from tiering.lifecycle.documents.validate import DocumentValidator
-from tiering.lifecycle.effects import CheckedTransitionEffects
+from tiering.lifecycle.effects import SinglePassTransitionEffects
 from tiering.lifecycle.lake import lake_file
-from tiering.lifecycle.move_context import MoveContext, copied_at_check
+from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
@@ -25,14 +25,14 @@ from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.pipe import read_ahead
 
 
-class DocumentWarmToCold(CheckedTransitionEffects):
+class DocumentWarmToCold(SinglePassTransitionEffects):
     """Exports a range of warm documents to the lake."""
 
     def seal(self, work: MoveContext) -> MoveRecord:
         """Record the source. Writes cannot be blocked, so a document changed later stays and supersedes its copy."""
         return work.seal_unit(work.home(Tier.WARM))
 
-    def check(self, work: MoveContext) -> CheckpointReport:
+    def check_and_copy(self, work: MoveContext) -> CheckpointReport:
         """Write the documents to a Parquet object and validate them on the way. Nothing is uploaded if they fail."""
         validator = DocumentValidator(work)
         with suppress(CheckpointFailed):
@@ -40,8 +40,8 @@ class DocumentWarmToCold(CheckedTransitionEffects):
         return validator.report
 
     def copy(self, work: MoveContext) -> MoveRecord:
-        """Write the unit's documents to a Parquet object, unless the check step already did."""
-        return copied_at_check(work) or _copy(work, None)
+        """Write the unit's documents to a Parquet object without validation."""
+        return _copy(work, None)
 
     def verify(self, work: MoveContext) -> MoveRecord:
         """Read the whole object back and compare it with what was copied."""

@@ -8,12 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
+from tiering.lifecycle.plan.moves import has_passed
 from tiering.lifecycle.plan.placement import SHIFTED, ActivePins, shifted
-from tiering.lifecycle.plan.storage_class import RANKS
-from tiering.model import Dataset, Form, Pin, Residence, Span, StorageClass, Tier, Transition
+from tiering.model import Dataset, Pin, Residence, Span, Transition
 from tiering.policy.spans import due, subtract
-
-_RANK = {Tier.HOT: 0, Tier.WARM: 1, Tier.COLD: 2, Tier.EXPIRED: 3}
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,23 +93,10 @@ def _verdict(
     reference: datetime | None,
     coming: Transition | None,
 ) -> str:
-    if _is_done(dataset, home, step, target):
+    if has_passed(dataset, home, step, target):
         return "done"
     if reference is None or home.unit.end > subtract(reference, age):
         return "waits"
     if step is Transition.EXPIRE and home.hold:
         return "held"
     return "due" if step is coming else "later"
-
-
-def _is_done(dataset: Dataset, home: Residence, step: Transition, target: str) -> bool:
-    if step is Transition.ARCHIVE:
-        return home.tier is Tier.EXPIRED or RANKS[StorageClass(target)] <= RANKS[home.storage_class]
-    if step is Transition.EXPIRE:
-        return home.tier is Tier.EXPIRED
-    if dataset.form is Form.FILES:
-        return False
-    rank = _RANK[home.tier]
-    if step is Transition.COMPRESS:
-        return rank > 1 or home.is_compressed
-    return rank >= (1 if step is Transition.HOT_TO_WARM else 2)

@@ -12,7 +12,7 @@ from datetime import datetime
 
 from tiering.errors import VerificationError
 from tiering.lifecycle.plan.placement import NO_PINS, SHIFTED, ActivePins, pin_reason, shifted
-from tiering.lifecycle.plan.storage_class import next_class
+from tiering.lifecycle.plan.storage_class import RANKS, next_class
 from tiering.model import (
     Dataset,
     Form,
@@ -327,6 +327,19 @@ def _pins(case: _UnitCase) -> list[Pin]:
     if not case.pins.by_begin:
         return []
     return [pin for begin in (None, case.home.unit.begin) for pin in case.pins.by_begin.get(begin, ())]
+
+
+def has_passed(dataset: Dataset, home: Residence, step: Transition, target: str) -> bool:
+    """Return whether a unit has a transition behind it. `target` is the storage class of an ARCHIVE."""
+    if step is Transition.ARCHIVE:
+        return home.tier is Tier.EXPIRED or RANKS[StorageClass(target)] <= RANKS[home.storage_class]
+    if step is Transition.EXPIRE:
+        return home.tier is Tier.EXPIRED
+    if dataset.form is Form.FILES:
+        return False
+    if step is Transition.HOT_TO_WARM:
+        return home.tier is not Tier.HOT
+    return home.tier in (Tier.COLD, Tier.EXPIRED) or (step is Transition.COMPRESS and home.is_compressed)
 
 
 def _later_stages(case: _UnitCase) -> list[tuple[Transition, Span]]:

@@ -81,11 +81,17 @@ def count_past_retention(
     row_count = sum(home.row_count + home.late_count for home in units)
     if not row_count:
         return None
-    has_long_trash = dataset.form is not Form.FILES and any(_arrived_late(dataset, h, arrivals, now) for h in units)
+    left_hot = [
+        (home.unit, now if home.tier is Tier.HOT or home.late_count else arrivals.get(home.unit.begin))
+        for home in units
+    ]
+    has_long_trash = count_overdue_arrivals(dataset, left_hot) > 0
     before = max(home.unit.end for home in units)
     return PastRetention(dataset.name, row_count, before, str(dataset.policy.retention), has_long_trash)
 
 
-def _arrived_late(dataset: Dataset, home: Residence, arrivals: Mapping[datetime, datetime], now: datetime) -> bool:
-    left_hot_at = now if home.tier is Tier.HOT or home.late_count else arrivals.get(home.unit.begin)
-    return left_hot_at is not None and arrived_overdue(dataset.policy, home.unit, left_hot_at)
+def count_overdue_arrivals(dataset: Dataset, left_hot: Sequence[tuple[Unit, datetime | None]]) -> int:
+    """Count the units with rows that were past their retention at the time when they left the hot tier."""
+    if dataset.form is Form.FILES:  # an object's age counts from its arrival
+        return 0
+    return sum(arrived_overdue(dataset.policy, unit, left_at) for unit, left_at in left_hot if left_at)

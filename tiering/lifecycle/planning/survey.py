@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, TypeVar
 
@@ -17,22 +17,28 @@ from tiering import errors
 from tiering.lifecycle import files
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents import locations
+from tiering.lifecycle.documents.times import suggest_format
 from tiering.lifecycle.plan.grid import UnitGrid, overlapping
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import ActivePins, collect
 from tiering.lifecycle.planning.row_survey import count_units, unsealed_too
-from tiering.model import Dataset, Form, Plan, Residence, State, Tier, Transition, Unit
+from tiering.lifecycle.schema.table_layout import table_layout_of
+from tiering.model import Dataset, Form, Plan, Reason, Residence, State, Tier, Transition, Unit
+from tiering.model.text import plural
 from tiering.policy.spans import overlaps
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.kept_ranges import kept_ranges
 from tiering.stores.ledger.placement import list_pins
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
-from tiering.stores.ledger.survey import filled, homes, lease_owners, newest_in, read_copies, sampled_rows
+from tiering.stores.ledger.survey import filled, homes, lease_owners, newest_in, read_copies, sampled_rows, undated_rows
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 
 T = TypeVar("T")
+HotSurvey = tuple[list[Residence], list[tuple[Unit, int]], datetime | None]
+
+_STAYS_HOT = "; such data never ages and stays hot"
 
 PARTITIONS_AT_ONCE = 1000
 """Hot partitions probed per transaction. Each stays locked until the end, and the lock table holds a few thousand."""
@@ -52,11 +58,88 @@ def survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime 
 
     The hot tier is read before the ledger, so a unit that moves in between is found at its new location, never missed.
     """
-    if dataset.form is Form.FILES:
-        return files.survey(stores, dataset)
-    require_definition(stores, dataset)
-    survey_hot = locations.survey_hot if dataset.form is Form.DOCUMENTS else survey_hot_table
-    hot, waiting, newest = survey_hot(stores, dataset)
+    return surveyor_of(stores, dataset).locate_units()
+
+
+def surveyor_of(stores: Stores, dataset: Dataset) -> DatasetSurveyor:
+    """Return the surveyor for a dataset's kind."""
+    surveyors = {Form.TABLE: _TableSurveyor, Form.DOCUMENTS: _DocumentSurveyor, Form.FILES: DatasetSurveyor}
+    return surveyors[dataset.form](stores, dataset)
+
+
+@dataclass(frozen=True)
+class DatasetSurveyor:
+    """Inspects one kind of dataset. The defaults are those of files."""
+
+    stores: Stores
+    dataset: Dataset
+
+    def locate_units(self) -> tuple[list[Residence], datetime | None]:
+        """Return the location of every unit, and the time of the newest row."""
+        return files.survey(self.stores, self.dataset)
+
+    def recount_hot_units(self, residences: Sequence[Residence]) -> list[Residence]:
+        """Count the rows again where a survey takes them from statistics, which lag behind a load."""
+        return list(residences)
+
+    def explain_undated(self) -> tuple[Reason, ...]:
+        """Report the rows whose time belongs to no unit."""
+        return ()
+
+    def explain_unmovable(self) -> tuple[Reason, ...]:
+        """Report what keeps dated rows from ever moving."""
+        return ()
+
+
+class _TableSurveyor(DatasetSurveyor):
+    def locate_units(self) -> tuple[list[Residence], datetime | None]:
+        require_definition(self.stores, self.dataset)
+        return _join_ledger(self.stores, self.dataset, survey_hot_table(self.stores, self.dataset), finds_doubled=True)
+
+    def recount_hot_units(self, residences: Sequence[Residence]) -> list[Residence]:
+        with self.stores.hot.transaction("survey", self.dataset.name, read_only=True) as connection:
+            partitions = {
+                partition.name for partition in tables.hot_and_sealed(connection, self.dataset) if partition.is_bounded
+            }
+        names = [home.location for home in residences if home.location in partitions]
+        rows: dict[str, int] = {}
+        for start in range(0, len(names), PARTITIONS_AT_ONCE):
+            rows |= _unless_gone(self.stores, names[start : start + PARTITIONS_AT_ONCE], sampled_rows) or {}
+        return [replace(home, row_count=rows.get(home.location, home.row_count)) for home in residences]
+
+    def explain_undated(self) -> tuple[Reason, ...]:
+        with self.stores.hot.transaction("count", self.dataset.name, read_only=True) as connection:
+            count = undated_rows(connection, tables.late_partition(connection, self.dataset), self.dataset)
+        text = f"{plural(count, 'row')} with a time outside the calendar (infinity, BC, year 9999 or later)"
+        text += " or without a time" if self.dataset.table else ""
+        return (Reason("undated", text + _STAYS_HOT),) if count else ()
+
+    def explain_unmovable(self) -> tuple[Reason, ...]:
+        with self.stores.hot.transaction("count", self.dataset.name, read_only=True) as connection:
+            return table_layout_of(connection, self.dataset).explain_unmovable(connection)
+
+
+class _DocumentSurveyor(DatasetSurveyor):
+    def locate_units(self) -> tuple[list[Residence], datetime | None]:
+        require_definition(self.stores, self.dataset)
+        return _join_ledger(self.stores, self.dataset, locations.survey_hot(self.stores, self.dataset))
+
+    def explain_undated(self) -> tuple[Reason, ...]:
+        hot = locations.hot(self.stores, self.dataset)
+        if not (count := hot.documents.undated(hot.collection, hot.time_field)):
+            return ()
+        text = f"{plural(count, 'document')} without a date from year 1 to 9999 in {self.dataset.time_column}"
+        text += _STAYS_HOT
+        if advice := suggest_format(self.stores, self.dataset):
+            text += f". {advice.removesuffix('.')}"
+        return (Reason("undated", text),)
+
+
+def _join_ledger(
+    stores: Stores, dataset: Dataset, hot_survey: HotSurvey, *, finds_doubled: bool = False
+) -> tuple[list[Residence], datetime | None]:
+    """Add the ledger's units, moves and holds. With `finds_doubled`, mark the hot units that overlap another."""
+    hot, waiting, newest = hot_survey
     late = {unit.begin: count for unit, count in waiting}
     open_moves = {move.unit.begin: move for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
     holds = {hold.begin: hold.reason for hold in stores.ledger.holds(dataset.name)}
@@ -76,7 +159,7 @@ def survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime 
     is_homeless = any(home.location == location for home in by_begin.values())
     placed = [home.unit for home in by_begin.values() if home.location != location]
     taken = _with_empty_partitions(stores, dataset, placed) if is_homeless else []
-    doubled = _doubled(dataset, placed) if dataset.form is Form.TABLE else {}
+    doubled = _doubled(dataset, placed) if finds_doubled else {}
     residences = []
     for begin, home in sorted(by_begin.items()):
         move = open_moves.get(begin)
@@ -134,9 +217,7 @@ def _first_overlap(unit: Unit, taken: Sequence[Unit]) -> str:
     return taken[at].name if at < len(taken) and taken[at].begin < unit.end and taken[at] != unit else ""
 
 
-def survey_hot_table(
-    stores: Stores, dataset: Dataset
-) -> tuple[list[Residence], list[tuple[Unit, int]], datetime | None]:
+def survey_hot_table(stores: Stores, dataset: Dataset) -> HotSurvey:
     """Return the hot units, the late row count per unit, and the time of the newest row."""
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
         parts = tables.hot_and_sealed(connection, dataset, with_sizes=True)
@@ -195,21 +276,6 @@ def _hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partitio
         if p.begin and p.end and p.name in kept
     ]
     return sorted(residences, key=lambda home: home.unit.begin)
-
-
-def recount_hot_units(stores: Stores, dataset: Dataset, residences: Sequence[Residence]) -> list[Residence]:
-    """Count the rows of hot partitions again. A survey takes them from statistics, which lag behind a load."""
-    if dataset.form is not Form.TABLE:
-        return list(residences)
-    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
-        partitions = {
-            partition.name for partition in tables.hot_and_sealed(connection, dataset) if partition.is_bounded
-        }
-    names = [home.location for home in residences if home.location in partitions]
-    rows: dict[str, int] = {}
-    for start in range(0, len(names), PARTITIONS_AT_ONCE):
-        rows |= _unless_gone(stores, names[start : start + PARTITIONS_AT_ONCE], sampled_rows) or {}
-    return [replace(home, row_count=rows.get(home.location, home.row_count)) for home in residences]
 
 
 def _unless_gone(stores: Stores, names: list[str], query: Callable[[Connection, list[str]], T]) -> T | None:

@@ -10,7 +10,7 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle.plan.past_retention import PastRetention, count_past_retention, units_past_retention
-from tiering.lifecycle.planning.survey import recount_hot_units, survey
+from tiering.lifecycle.planning.survey import survey, surveyor_of
 from tiering.lifecycle.stores import expiries
 from tiering.model import Dataset, Residence
 from tiering.policy.classes import deployment_name
@@ -53,7 +53,7 @@ def past_retention_of(
     with stores.warm.transaction("survey", dataset.name, read_only=True) as connection:
         arrivals = expiries.overdue_arrivals(connection, dataset.name, [home.unit.begin for home in units])
     deployment = f"expire/{deployment_name(dataset.policy.name)}"
-    overdue = count_past_retention(dataset, recount_hot_units(stores, dataset, units), arrivals, now)
+    overdue = count_past_retention(dataset, surveyor_of(stores, dataset).recount_hot_units(units), arrivals, now)
     return overdue and replace(overdue, deployment=deployment, expires_at=_next_run_of(deployment))
 
 

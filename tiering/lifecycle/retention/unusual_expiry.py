@@ -20,9 +20,10 @@ from tiering.lifecycle.plan.expiry import (
     follow,
     share_of,
 )
+from tiering.lifecycle.plan.past_retention import count_overdue_arrivals
 from tiering.lifecycle.planning.survey import dataset_named, survey
 from tiering.lifecycle.stores import expiries
-from tiering.model import Dataset, Form, Move, Plan, Tier, Transition
+from tiering.model import Dataset, Move, Plan, Tier, Transition
 from tiering.model.text import plural
 from tiering.policy.spans import subtract
 from tiering.stores.ledger.move_details import MoveDetails
@@ -89,12 +90,9 @@ def _overdue_on_arrival(
     connection: Connection, dataset: Dataset, moves: Sequence[Move], gone: Collection[datetime], now: datetime
 ) -> str:
     """Say so if these expiries take rows that arrived past their retention, such as those of the units in `gone`."""
-    if dataset.form is Form.FILES:  # an object's age counts from its arrival
-        return ""
     arrivals = expiries.overdue_arrivals(connection, dataset.name, [move.unit.begin for move in moves])
     arrivals |= dict.fromkeys(gone, now)
-    units_with_arrival = (move.unit for move in moves if move.unit.begin in arrivals)
-    count = sum(arrived_overdue(dataset.policy, unit, arrivals[unit.begin]) for unit in units_with_arrival)
+    count = count_overdue_arrivals(dataset, [(move.unit, arrivals.get(move.unit.begin)) for move in moves])
     return f"rows of {plural(count, 'unit')} were already past their retention when they arrived" if count else ""
 
 

@@ -23,7 +23,7 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.validation_results import RESULTS_MAX
 from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.plan.marks import LAKE
-from tiering.lifecycle.sweep import leftovers, trash
+from tiering.lifecycle.sweep import leftovers, successors, trash
 from tiering.lifecycle.sweep.lake import sweep_lake
 from tiering.lifecycle.sweep.leftovers import unused_stage_tables as unused_stage_tables
 from tiering.lifecycle.sweep.run import SweepResult as SweepResult
@@ -36,6 +36,12 @@ from tiering.stores.opening import Stores
 log = logging.getLogger(__name__)
 
 Job = Callable[[], list[SweepResult]]
+
+_SUCCESSOR_CHECKS: dict[Form, successors.SuccessorCheck] = {
+    Form.TABLE: successors.check_table,
+    Form.DOCUMENTS: successors.check_documents,
+    Form.FILES: successors.check_files,
+}
 
 
 def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[SweepResult]:
@@ -95,14 +101,15 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
 def _sweep_dataset(run: SweepRun, dataset: Dataset, attempt: Callable[[Job], None]) -> list[SweepResult]:
     """Destroy a dataset's due trash and lake leftovers, each through `attempt`. Return what is kept."""
     require_definition(run.stores, dataset)
-    due, kept = trash.choose(run, dataset)
+    check_successors = _SUCCESSOR_CHECKS[dataset.form]
+    due, kept = trash.choose(run, dataset, check_successors)
     if due:
         run.before_destroying(marks.stores_of(run.stores, dataset))
     for job in trash.jobs(run, dataset, due):
         attempt(job)
     is_known = bool(due) or run.stores.ledger.knows(dataset.name)
     if is_known and dataset.form is not Form.FILES:
-        attempt(partial(sweep_lake, run, dataset, [item for item in due if item.store == "lake"]))
+        attempt(partial(sweep_lake, run, dataset, [item for item in due if item.store == "lake"], check_successors))
     return kept
 
 

@@ -10,8 +10,8 @@ from datetime import datetime
 
 from tiering.errors import NotFound
 from tiering.lifecycle.integrity.damage import check_object, compare_listing
-from tiering.lifecycle.sweep import successors
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
+from tiering.lifecycle.sweep.successors import SuccessorCheck
 from tiering.lifecycle.sweep.trash import reclaim
 from tiering.model import Dataset, Tier
 from tiering.policy.spans import subtract
@@ -25,7 +25,9 @@ from tiering.stores.ports import ObjectStat
 log = logging.getLogger(__name__)
 
 
-def sweep_lake(run: SweepRun, dataset: Dataset, due: Sequence[TrashRecord]) -> list[SweepResult]:
+def sweep_lake(
+    run: SweepRun, dataset: Dataset, due: Sequence[TrashRecord], check_successors: SuccessorCheck
+) -> list[SweepResult]:
     """Delete the due objects and the leftovers that no unit, open move or live snapshot refers to.
 
     Raises:
@@ -51,7 +53,8 @@ def sweep_lake(run: SweepRun, dataset: Dataset, due: Sequence[TrashRecord]) -> l
     leftovers = {place: stat for place, stat in listed.items() if stat.modified_at < old and place not in referenced}
     kept = _locked(stores, dataset, [*(item.location for item in superseded), *leftovers], old)
     _record_missing(run, records if has_table else (), listed)
-    if leftovers and (why := _any_missing(run, dataset, records, listed)):
+    if leftovers and (missing := check_successors(run, dataset, _doubtful_units(run, dataset, records, listed))):
+        why = next(iter(missing.values()))
         kept |= dict.fromkeys(leftovers, f"it may have the rows of a missing copy: {why}")
     superseded = [item for item in superseded if item.location not in kept]
     leftovers = {place: stat for place, stat in leftovers.items() if place not in kept}
@@ -77,15 +80,14 @@ def _record_missing(run: SweepRun, records: Sequence[UnitRecord], listed: Mappin
             log.warning("%s: %s. %s", finding.subject, finding.text, finding.remedy)
 
 
-def _any_missing(
+def _doubtful_units(
     run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord], listed: Mapping[str, ObjectStat]
-) -> str:
-    """Say why the copy of one of the dataset's units cannot be relied on; "" if all are there."""
+) -> list[UnitRecord]:
+    """List the units whose copy the bucket's listing does not confirm."""
     with run.stores.warm.transaction("list damaged objects of", dataset.name, read_only=True) as connection:
         damaged = list_damaged(connection)
     sizes = {place: stat.size for place, stat in listed.items() if place not in damaged}
-    doubtful = [r for r in records if r.tier is Tier.WARM or (r.location and sizes.get(r.location) != r.size_bytes)]
-    return next(iter(successors.missing(run, dataset, doubtful).values()), "")
+    return [r for r in records if r.tier is Tier.WARM or (r.location and sizes.get(r.location) != r.size_bytes)]
 
 
 def _locked(stores: Stores, dataset: Dataset, places: Iterable[str], clock: datetime) -> dict[str, str]:

@@ -16,7 +16,7 @@ from tiering.lifecycle.documents import locations
 from tiering.lifecycle.integrity.damage import check_object
 from tiering.lifecycle.lake.readable import is_out_of_lake
 from tiering.lifecycle.sweep.run import SweepRun
-from tiering.model import Dataset, Form, Tier
+from tiering.model import Dataset, Tier
 from tiering.stores.lake.compact import list_compacted
 from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.ledger.records import UnitRecord
@@ -25,38 +25,48 @@ from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 
+SuccessorCheck = Callable[[SweepRun, Dataset, Sequence[UnitRecord]], dict[datetime, str]]
+"""Returns, by the start of their unit, why present copies cannot be relied on. An expired unit needs none."""
 
-def missing(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
-    """Return, by the start of their unit, why present copies cannot be relied on. An expired unit needs none."""
-    if dataset.form is Form.FILES:
-        return {}
+
+def check_table(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
+    """Check that warm partitions are attached, and that cold objects are intact."""
+    reasons = {}
+    if warm := [record for record in records if record.tier is Tier.WARM]:
+        with run.stores.warm.transaction("list partitions of", dataset.name, read_only=True) as connection:
+            parents = (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name))
+            attached = {child for parent in parents for child in partitions.children(connection, parent)}
+        for record in warm:
+            if record.location not in attached:
+                reasons[record.unit.begin] = f"{record.location} is not attached to the warm table"
+    return reasons | _check_cold(run, dataset, records)
+
+
+def check_documents(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
+    """Check that warm units have documents, and that cold objects are intact."""
+    reasons = {}
+    for unit in (record.unit for record in records if record.tier is Tier.WARM and record.row_count):
+        warm = locations.warm(run.stores, dataset)
+        first = warm.documents.first_at_or_after(warm.collection, warm.time_field, unit.begin)
+        if first is None or first >= unit.end:
+            reasons[unit.begin] = f"{warm.collection} has no documents of {unit.name}"
+    return reasons | _check_cold(run, dataset, records)
+
+
+def check_files(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
+    """Check nothing: only expired files are trashed, and they have no successor."""
+    return {}
+
+
+def _check_cold(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
     cold = [record for record in records if record.tier is Tier.COLD]
-    reasons = _missing_warm(run.stores, dataset, records) | (_missing_cold(run.stores, dataset, cold) if cold else {})
+    reasons = _missing_cold(run.stores, dataset, cold) if cold else {}
     for record in cold:
         if record.unit.begin in reasons:
             continue
         if finding := check_object(run.stores, LiveObject.of_unit(record), is_recorded=not run.dry_run):
             reasons[record.unit.begin] = f"{finding.text}. {finding.remedy}"
     return reasons
-
-
-def _missing_warm(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
-    warm = [record for record in records if record.tier is Tier.WARM]
-    if not warm:
-        return {}
-    if dataset.form is Form.DOCUMENTS:
-        place = locations.warm(stores, dataset)
-
-        def is_empty(record: UnitRecord) -> bool:
-            first = place.documents.first_at_or_after(place.collection, place.time_field, record.unit.begin)
-            return first is None or first >= record.unit.end
-
-        empty = [record.unit for record in warm if record.row_count and is_empty(record)]
-        return {unit.begin: f"{place.collection} has no documents of {unit.name}" for unit in empty}
-    with stores.warm.transaction("list partitions of", dataset.name, read_only=True) as connection:
-        parents = (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name))
-        attached = {child for parent in parents for child in partitions.children(connection, parent)}
-    return {r.unit.begin: f"{r.location} is not attached to the warm table" for r in warm if r.location not in attached}
 
 
 def _missing_cold(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:

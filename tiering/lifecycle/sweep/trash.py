@@ -12,11 +12,11 @@ from psycopg2.extensions import connection as Connection
 from tiering.errors import ObjectLocked
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.trash import read_trash_location
-from tiering.lifecycle.sweep import successors
 from tiering.lifecycle.sweep.restore_window import has_database_backups, restorable_until
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
+from tiering.lifecycle.sweep.successors import SuccessorCheck
 from tiering.lifecycle.tables import hot_to_warm
-from tiering.model import Dataset, Form, State, Tier, Unit
+from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.document_time import time_field
 from tiering.policy.spans import subtract, unit_of
 from tiering.stores.ledger import trash
@@ -29,7 +29,9 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, lock_name
 log = logging.getLogger(__name__)
 
 
-def choose(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord], list[SweepResult]]:
+def choose(
+    run: SweepRun, dataset: Dataset, check_successors: SuccessorCheck
+) -> tuple[list[TrashRecord], list[SweepResult]]:
     """Divide the trash whose undo window has ended into what is due and what is kept. Held units are left out.
 
     A hold also protects superseded copies, which may contain other values than their successor.
@@ -43,8 +45,8 @@ def choose(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord], list[Swe
     records = {record.unit.begin: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
     waiting = _waiting(run, over, {record.location for record in records.values()})
     begins = {item.begin for item in over if item not in waiting}
-    missing = successors.missing(run, dataset, [record for begin, record in records.items() if begin in begins])
-    committed = stores.ledger.moves(dataset.name, [State.COMMITTED]) if dataset.form is Form.DOCUMENTS else []
+    missing = check_successors(run, dataset, [record for begin, record in records.items() if begin in begins])
+    committed = stores.ledger.moves(dataset.name, [State.COMMITTED])
     unsettled = {move.move_id for move in committed if move.details.has_unretired_source}
 
     def why_kept(item: TrashRecord) -> str:

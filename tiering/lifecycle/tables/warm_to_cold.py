@@ -10,9 +10,9 @@ import pyarrow as pa
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
-from tiering.lifecycle.effects import CheckedTransitionEffects
+from tiering.lifecycle.effects import SinglePassTransitionEffects
 from tiering.lifecycle.lake.lake_file import publish, verify_object, warm_relation, write_object
-from tiering.lifecycle.move_context import MoveContext, copied_at_check
+from tiering.lifecycle.move_context import MoveContext
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
@@ -25,7 +25,7 @@ class ExportValidator:
 
     def __init__(self, dataset: Dataset, unit: Unit, columns: Sequence[Column]) -> None:
         checks = plan_checks(dataset, load_suite(dataset), unit, columns, None)
-        is_possible = not checks.in_gx and all(can_evaluate(check, dataset) for check in checks.compiled)
+        is_possible = not checks.in_gx and all(can_evaluate(check, dataset.key) for check in checks.compiled)
         self._validator = ArrowValidator(checks) if is_possible else None
 
     def passing(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -44,15 +44,15 @@ class ExportValidator:
         return report if report and report.passed else None
 
 
-class TableWarmToCold(CheckedTransitionEffects):
+class TableWarmToCold(SinglePassTransitionEffects):
     """Exports a warm unit to the lake."""
 
     def seal(self, work: MoveContext) -> MoveRecord:
         """Record the source. A warm partition has rejected writes since it was created."""
         return work.seal_unit(work.home(Tier.WARM))
 
-    def check(self, work: MoveContext) -> CheckpointReport:
-        """Validate the rows, during the export if possible. The object of a unit that fails is not uploaded."""
+    def check_and_copy(self, work: MoveContext) -> CheckpointReport:
+        """Export the rows, and upload them if they pass. A forced move, or one without a unique key, only validates."""
         warm, dataset, unit, columns = work.stores.warm, work.dataset, work.unit, work.stored_columns()
         relation = warm_relation(work, columns)
         # A compressed copy was verified against a partition of the warm table, whose key the server enforced.
@@ -80,9 +80,7 @@ class TableWarmToCold(CheckedTransitionEffects):
         return reports[0]
 
     def copy(self, work: MoveContext) -> MoveRecord:
-        """Stream the unit into a Parquet object, unless the check step already did."""
-        if copied := copied_at_check(work):
-            return copied
+        """Stream the unit into a Parquet object without validation."""
         columns = work.stored_columns()
         return write_object(work, warm_relation(work, columns), columns)
 
