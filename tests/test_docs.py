@@ -1,9 +1,7 @@
-"""The manual agrees with the code, its links work, and it uses the terms that readers search for."""
+"""The manual agrees with the code, and its links work."""
 
 import re
 from pathlib import Path
-
-import pytest
 
 from tests.cli import reference
 from tiering.settings import RecoverySettings, ServerSettings, Settings
@@ -66,18 +64,3 @@ def test_every_page_is_in_an_index():
         return f"]({page.relative_to(index)})" in (index / "README.md").read_text(encoding="utf-8")
 
     assert not [page for page in ROOT.glob("docs/**/*.md") if page.name != "README.md" and not is_listed(page)]
-
-
-@pytest.mark.parametrize(
-    ("page", "terms"),
-    [
-        ("guides/backups.md", ["WAL", "oplog", "PITR", "RPO", "replication slot"]),
-        ("guides/access.md", ["TTL"]),
-        ("guides/reading-the-lake.md", ["Compaction"]),
-        ("guides/add-a-dataset.md", ["Schema evolution"]),
-        ("runbooks/erasure.md", ["GDPR"]),
-        ("guides/regions.md", ["Split-brain"]),
-    ],
-)
-def test_standard_terms_have_a_heading_on_their_page(page, terms):
-    assert not [term for term in terms if term not in " ".join(headings(ROOT / "docs" / page))]

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from datetime import timedelta
 from pathlib import Path
 
@@ -27,7 +28,7 @@ from tests.support.setups.access_client import (
     one_redis,
     run,
 )
-from tests.support.wait import eventually
+from tests.support.wait import eventually, finish
 from tiering import errors
 from tiering.access import PREFS, QUOTE, SESSION, Access, Budgets, Key
 from tiering.access.stores.breaker import BreakerState
@@ -35,8 +36,6 @@ from tiering.embedded import Stack
 from tiering.settings import Settings
 
 HASTY = Budgets(hot=4.0, warm=4.0, cold=30.0, write=6.0)
-SLACK = 1.0
-"""Seconds allowed beyond a budget. On a busy machine a database query can take a second."""
 
 
 @pytest.fixture(scope="module")
@@ -76,13 +75,25 @@ async def cached(access: Access, key: Key) -> None:
 
 async def back(access: Access, key: Key) -> None:
     """Wait until a read succeeds. A circuit breaker stays open for a few seconds after a failure."""
-    async with asyncio.timeout(60):
+
+    async def retry() -> None:
         while True:
             try:
                 await access.get(key)
                 return
             except errors.StoreUnavailable:
                 await asyncio.sleep(0.05)
+
+    await finish(retry())
+
+
+async def assert_gives_up(call: Awaitable[object], budget: float) -> None:
+    """Assert that a call fails while its server is still away, and that no longer timeout than its budget ended it."""
+    with pytest.raises(errors.StoreUnavailable) as caught:
+        await finish(call)
+    timeouts = re.findall(r"within ([\d.]+) s", caught.value.cause)
+    assert timeouts or not isinstance(caught.value, errors.TimedOut)
+    assert all(float(seconds) <= budget for seconds in timeouts), caught.value
 
 
 def test_redis_down(settings: Settings, redis: OneRedis) -> None:
@@ -93,11 +104,11 @@ def test_redis_down(settings: Settings, redis: OneRedis) -> None:
             redis.kill()
             answer = await access.look(PREFS.key("a"))
             assert (answer.value, answer.source) == ({"v": 1}, "database")
+            outage_at = time.monotonic()
             written = await access.write("user_configurations", [configuration("a", v=2)])
             assert not written.is_cached
-            began = time.monotonic()
+            assert access.trust.is_bypassed(outage_at, 0), "so later writes need not wait for the other clients"
             await access.write("user_configurations", [configuration("a", v=3)])
-            assert time.monotonic() - began < HASTY.hot + SLACK, "only the first write of an outage waits"
             assert await access.get(PREFS.key("a")) == {"v": 3}
             # Redis restarts with the first value from its AOF, which must not be valid.
             redis.start()
@@ -148,17 +159,11 @@ def test_redis_hangs(settings: Settings, redis: OneRedis) -> None:
             assert redis.process is not None
             redis.process.send_signal(signal.SIGSTOP)
             try:
-                slowest = 0.0
                 for _ in range(10):
-                    began = time.monotonic()
-                    assert (await access.look(PREFS.key("h"))).value == {"v": 1}
-                    slowest = max(slowest, time.monotonic() - began)
-                assert slowest < HASTY.hot + SLACK
+                    answer = await finish(access.look(PREFS.key("h")))
+                    assert (answer.value, answer.source) == ({"v": 1}, "database")
                 for call in (access.get(SESSION.key("h")), access.put(SESSION.key("h"), 1)):
-                    began = time.monotonic()
-                    with pytest.raises(errors.StoreUnavailable):
-                        await call
-                    assert time.monotonic() - began < HASTY.write + SLACK
+                    await assert_gives_up(call, HASTY.write)
                 assert BreakerState.CLOSED not in access.cache.breakers(time.monotonic()).values()
                 # A reader that reaches Redis after it resumes must not get the old value.
                 assert not (await access.write("user_configurations", [configuration("h", v=2)])).is_cached
@@ -193,10 +198,7 @@ def test_postgresql_down(settings: Settings, own: Stack) -> None:
                     access.get(PREFS.key("other")),
                     access.write("user_configurations", [configuration("p", v=2)]),
                 ):
-                    began = time.monotonic()
-                    with pytest.raises(errors.StoreUnavailable):
-                        await call
-                    assert time.monotonic() - began < HASTY.write + SLACK
+                    await assert_gives_up(call, HASTY.write)
                 # Acknowledged from the journal. The row reaches the database when it is back.
                 await access.write("market_bars", [bar("P", 2, "20")], mode="analytical")
             finally:
@@ -223,10 +225,7 @@ def test_postgresql_hangs(settings: Settings, own: Stack) -> None:
                     access.write("user_configurations", [configuration("q", v=2)]),
                     access.read_row("user_configurations", user_id="unknown"),
                 ):
-                    began = time.monotonic()
-                    with pytest.raises(errors.StoreUnavailable):
-                        await call
-                    assert time.monotonic() - began < HASTY.write + SLACK
+                    await assert_gives_up(call, HASTY.write)
             finally:
                 pause(own, signal.SIGCONT)
             await eventually(lambda: access.trust.allows(time.monotonic()))
@@ -242,10 +241,7 @@ def test_both_down(settings: Settings, own: Stack, redis: OneRedis) -> None:
             await asyncio.to_thread(own.kill, "postgres")
             try:
                 for _ in range(5):
-                    began = time.monotonic()
-                    with pytest.raises(errors.StoreUnavailable):
-                        await access.get(PREFS.key("b"))
-                    assert time.monotonic() - began < HASTY.hot + SLACK
+                    await assert_gives_up(access.get(PREFS.key("b")), HASTY.hot)
                 with pytest.raises(errors.StoreUnavailable):
                     await access.write("user_configurations", [configuration("b", v=2)])
             finally:

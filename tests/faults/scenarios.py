@@ -41,7 +41,7 @@ TESTS = (
     Scenario("a collection renamed meanwhile", f"{_MONGO}concurrent_backup_and_rename_are_refused"),
     Scenario("a flipped byte, MongoDB", f"{_MONGO}a_flipped_byte_anywhere_is_found_before_anything_is_written"),
     Scenario("MongoDB killed while it is archived", f"{_MONGO}archiving_resumes_after_the_server_is_killed"),
-    Scenario("MongoDB lost altogether", f"{_MONGO}losing_the_server_loses_at_most_seconds"),
+    Scenario("MongoDB lost altogether", f"{_MONGO}losing_the_server_keeps_the_writes_archived_under_load"),
     Scenario("oplog archived late or twice", f"{_MONGO}late_or_duplicate_ranges_are_replayed_in_order"),
     Scenario("slots on their way", f"{_REDIS}migrating_slots_are_refused"),
     Scenario("masters changed meanwhile", f"{_REDIS}change_of_masters_during_the_backup_is_refused"),

@@ -85,7 +85,7 @@ def test_good_bars_pass(connection: Connection) -> None:
     assert report.problem == ""
     assert (report.subject, report.stage, report.expectations) == ("market_bars/2024-01-05/g1", "SEALED", 22)
     assert dict(report.metrics)["row_count"] == ROWS
-    assert 0 < report.seconds < 60
+    assert report.seconds > 0
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ import random
 import secrets
 import signal
 import socket
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -18,6 +17,7 @@ from pydantic import SecretStr
 from redis import Redis, RedisCluster
 from redis.exceptions import RedisError
 
+from tests.support.growth import calls
 from tests.support.seeds import choose_seed
 from tests.support.wait import wait_until
 from tiering import errors
@@ -200,20 +200,21 @@ def test_without_redis_read_raises_and_touch_does_nothing() -> None:
 
 
 def test_unresponsive_server_does_not_delay_touch() -> None:
-    with socket.socket() as deaf:
+    with ThreadPoolExecutor(1) as pool, socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         deaf.listen()
         url = SecretStr(f"redis://127.0.0.1:{deaf.getsockname()[1]}/0")
-        counters = HeatCounters(url, timeout_seconds=60, rest_seconds=60)
-        began = time.perf_counter()
-        for _ in range(5000):
-            counters.touch("bars", NOW, [UNIT])
-        touched = time.perf_counter() - began
-        counters.close()
-        closed = time.perf_counter() - began - touched
-        print(f"5000 touches took {touched * 1e3:.1f} ms, closing {closed * 1e3:.0f} ms")
-        assert touched < 30, "touch waited for the server"
-        assert closed < 30, "close waited for the server"
+        counters = HeatCounters(url, timeout_seconds=DAY.total_seconds(), rest_seconds=60)
+
+        def touch_and_close() -> None:
+            for _ in range(5000):
+                counters.touch("bars", NOW, [UNIT])
+            counters.close()
+
+        touching = pool.submit(touch_and_close)
+        wait_until(touching.done, "touch and close return without the server")
+        touching.result()
+        assert not counters.flush(0), "the first access still waits for the server"
     with pytest.raises(errors.StoreUnavailable):
         counters.read("bars", NOW)
 
@@ -264,10 +265,7 @@ def test_counting_resumes_after_the_cluster_restarts(stack_directory: Path, name
 
 
 @pytest.mark.slow
-def test_recording_is_cheap(counters: HeatCounters, name: str) -> None:
-    began = time.perf_counter()
-    for _ in range(500):
-        counters.record(HeatTouch(name, NOW, [UNIT], ["AAPL", "MSFT"]))
-    each = (time.perf_counter() - began) / 500
-    print(f"one access, four counters: {each * 1e6:.0f} µs")
-    assert each < 0.05
+def test_recording_four_counters_takes_one_request(counters: HeatCounters, name: str) -> None:
+    touch = HeatTouch(name, NOW, [UNIT], ["AAPL", "MSFT"])
+    counters.record(touch)  # connects
+    assert calls(lambda: counters.record(touch), "send_packed_command") == 1

@@ -1,4 +1,4 @@
-"""Wait for a condition, or for a program to exit. No other test code sleeps.
+"""Wait for a condition, or for a program to exit.
 
 There is no wall-clock timeout, because everything takes longer on a slow or busy machine. A wait fails when this
 process and its descendants make no more progress (tiering/embedded/progress.py).

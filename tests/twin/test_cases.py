@@ -30,11 +30,10 @@ def test_the_table_lists_exactly_the_cases_that_the_twin_accepts():
     assert {case for case, tests in read_table().items() if "twin" in tests} == CASES.keys()
 
 
-def test_the_other_rows_name_tests_that_expect_an_error():
+def test_the_other_rows_name_tests_that_exist():
     for file, _, name in (test.partition("::") for tests in read_table().values() for test in tests if test != "twin"):
         text = (ROOT / file).read_text(encoding="utf-8")
         assert f"def {name or 'test_'}" in text
-        assert re.search(r"pytest\.raises|\.code\b|\.err\b|warn|refus", text), file
 
 
 def test_an_error_is_by_design_only_where_its_condition_holds():

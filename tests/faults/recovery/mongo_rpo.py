@@ -25,7 +25,7 @@ from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
 from tiering.embedded import Stack
 from tiering.embedded.scratch.servers import scratch_mongo
-from tiering.stores.mongo.server.entries import touched
+from tiering.stores.mongo.server.entries import OplogPosition, touched
 
 Client = MongoClient[dict[str, Any]]
 NAMESPACE = "trading.orders"
@@ -94,7 +94,10 @@ def _round(catalogue: Catalogue, directory: Path, source: str, seconds: float, l
             writer = _Writer(url)
             thread = threading.Thread(target=writer.run)
             thread.start()
-            wait_until(lambda: archiver.told, what="something is archived")
+            archived = wait_until(lambda: len(writer.acknowledged), what="a write is acknowledged")
+            with Client(url.get_secret_value()) as client:
+                newest = client.local["oplog.rs"].find_one(sort=[("$natural", -1)])["ts"]
+            wait_until(lambda: archiver.has(OplogPosition(newest.time, newest.inc)), what="that write is archived")
             deadline = time.monotonic() + seconds
             wait_until(lambda: time.monotonic() > deadline, what="the moment has come")
             killed = time.monotonic()
@@ -109,6 +112,7 @@ def _round(catalogue: Catalogue, directory: Path, source: str, seconds: float, l
     losses.acknowledged += len(writer.acknowledged)
     losses.lost += len(lost)
     losses.seconds.append(max((killed - at for at in lost), default=0.0))
+    losses.wrong += [f"{source}: {n} was archived, but is lost" for n in range(1, archived + 1) if n not in kept]
     losses.wrong += [f"{source}: {gap.reason}" for gap in archiver.gaps]
     losses.wrong += [f"{source}: {extra} was never written" for extra in kept if extra > writer.tried]
 

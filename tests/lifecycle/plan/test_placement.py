@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from tests.policy import strategies
 from tests.support import builders
+from tests.support.growth import calls
 from tiering.lifecycle.plan.placement import (
     NO_PINS,
     WEIGHTS,
@@ -388,19 +389,20 @@ def test_noise_around_a_threshold_does_not_change_a_pin() -> None:
     assert set(verbs[1:]) == {"keep", "renew"}
 
 
-def test_ten_thousand_units_are_scored_quickly() -> None:
-    from time import process_time
+def test_the_work_of_scoring_grows_linearly_with_the_units() -> None:
+    def count_calls(units: int) -> int:
+        begin = builders.unit("2000-01-01").begin
+        homes = [builders.residence(builders.unit(begin + day * DAY), Tier.WARM) for day in range(units)]
+        heat = Heat(LONG_AGO, 900, {home.unit.begin: 500.0 for home in homes})
 
-    begin = builders.unit("2000-01-01").begin
-    homes = [builders.residence(builders.unit(begin + day * DAY), Tier.WARM) for day in range(10_000)]
-    heat = Heat(LONG_AGO, 900, {home.unit.begin: 500.0 for home in homes})
-    began = process_time()
-    outcome = place(heat, homes)
-    pins: ActivePins = collect([d.pin for d in outcome.changes if d.pin], Placement(), NOW)
-    for home in homes:
-        shifted(builders.MARKET_DATA, pins, home.unit)
-    took = process_time() - began
-    print(f"placed 10,000 units in {took:.2f} s, {len(outcome.changes)} pins")
-    assert len(outcome.decisions) == 10_002
-    assert took < 3  # 0.3 s when nothing else runs
+        def score() -> None:
+            outcome = place(heat, homes)
+            pins: ActivePins = collect([d.pin for d in outcome.changes if d.pin], Placement(), NOW)
+            for home in homes:
+                shifted(builders.MARKET_DATA, pins, home.unit)
+            assert len(outcome.decisions) == units + 2
+
+        return calls(score)
+
+    assert count_calls(10_000) < 15 * count_calls(1_000)
     assert subtract(NOW, Span(days=1)) < NOW
