@@ -69,6 +69,7 @@ IMPURE = ("time", "random", "secrets", "uuid", "logging", "os", "pathlib", "io",
 DESTROYERS = ("delete", "drop", "unlink", "rmtree", "rmdir", "remove_table", "drop_table", "delete_object",
               "delete_objects", "delete_one", "delete_many")  # fmt: skip
 DESTROYING_SQL = re.compile(r"\b(DELETE\s+FROM|DROP\s+(TABLE|SCHEMA|DATABASE|COLUMN)|TRUNCATE)\b")
+LEDGER_WRITE = re.compile(r"\b(UPDATE|INTO|DELETE\s+FROM|TRUNCATE)\s+tiering\.(unit|move|trash)\b")
 FUNCTION_LINES_MAX, FILE_LINES_MAX = 70, 500
 
 # An erasure is deletion on request and has no undo window. The embedded servers delete their own files: incomplete
@@ -99,7 +100,7 @@ EXCEPTIONS = {
             "tiering/lifecycle/documents/rehydrate.py",
             function,
         ): "a read copy: the cold object is what counts"
-        for function in ("make", "forget", "sweep_leftovers")
+        for function in ("_write_collection", "forget", "sweep_leftovers")
     },
     (
         "destroys",
@@ -234,6 +235,14 @@ def destroys(source: Source) -> Iterator[Finding]:
             yield line, f"{found[0]} outside lifecycle/sweep/: {remedy}"
 
 
+def writes_ledger(source: Source) -> Iterator[Finding]:
+    """Every write to units, moves and trash is in stores/ledger/."""
+    if source.within("tiering", "tasks", "flows", "deployments") and not source.within("tiering/stores/ledger"):
+        for line, text in source.strings():
+            if write := LEDGER_WRITE.search(text):
+                yield line, f"{write[0]}: call or extend a function of tiering/stores/ledger/"
+
+
 def thin(source: Source) -> Iterator[Finding]:
     """tasks/ and flows/ have no logic of their own to test."""
     if not source.within("tasks", "flows"):
@@ -312,7 +321,7 @@ def explains(source: Source) -> Iterator[Finding]:
 
 
 RULES: tuple[Callable[[Source], Iterator[Finding]], ...] = (
-    imports, pure, environment, destroys, thin, sizes, swallows, speaks, honest, independent, explains,
+    imports, pure, environment, destroys, writes_ledger, thin, sizes, swallows, speaks, honest, independent, explains,
 )  # fmt: skip
 
 
@@ -384,6 +393,7 @@ PLANTED = [
     (destroys, "tiering/lifecycle/tables/hot_to_warm.py", "def copy():\n    tables.drop(c, t)"),
     (destroys, "tiering/backup/a.py", "catalogue.vault.discard(names)"),
     (destroys, "tiering/access/a.py", 'q = f"DELETE FROM {t}"'),
+    (writes_ledger, "tiering/erasure/stores/ledger.py", 'q = f"UPDATE tiering.move SET {column} = 1"'),
     (thin, "tasks/a.py", "class A: pass"),
     (sizes, "tests/a.py", "def f():\n" + "    x = 1\n" * 71),
     (sizes, "tests/a.py", "x = 1\n" * 501),

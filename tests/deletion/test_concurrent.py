@@ -12,7 +12,7 @@ from tests.history.kill import run_killed
 from tiering.deletion import api
 from tiering.deletion.condition import DeleteCondition
 from tiering.model import State, Transition
-from tiering.stores.ledger.trash import cancel_move
+from tiering.stores.ledger.takeover import cancel_move
 
 slow = pytest.mark.slow
 both = pytest.mark.parametrize("dataset", DATASETS)

@@ -18,7 +18,7 @@ from tiering.lifecycle.undo.undo_requests import cancel_expiries
 from tiering.lifecycle.undo.undo_unit import return_to_superseded, return_unit
 from tiering.model import Span, Tier, Transition
 from tiering.query.api import query
-from tiering.stores.ledger.trash import block_moves
+from tiering.stores.ledger.takeover import block_moves
 from tiering.stores.postgres.connection import execute, fetch
 
 DAY, LATER = days_ago(800), NOW.replace(year=2200)

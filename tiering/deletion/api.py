@@ -11,28 +11,27 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import cache, partial
 
 from tiering import errors
 from tiering.deletion import plan
 from tiering.deletion.plan import Deleted, Find
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
-from tiering.deletion.stores import ledger
 from tiering.deletion.unit import EFFECTS, delete_from
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.undo import has_deleted_rows
-from tiering.lifecycle.schema.columns import ColumnLayout, record_layout
-from tiering.model import Dataset, Form, Tier, Unit
+from tiering.lifecycle.schema.columns import record_layout
+from tiering.model import Dataset, Tier, Unit
 from tiering.model.text import plural
 from tiering.policy.spans import add
+from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
 
 ROUNDS = 8
 """How often a unit is tried whose rows keep changing or moving."""
@@ -63,14 +62,14 @@ class SelectedRows:
 
 def require_deletable(dataset: Dataset) -> None:
     """Raise BadArgument unless a dataset is a table or collection that moves between tiers."""
-    if dataset.form is Form.FILES:
+    if dataset.form not in EFFECTS:
         raise errors.BadArgument("delete from", dataset.name, "it is a dataset of files", "Delete them in the bucket.")
     if dataset.is_tiered and (dataset.parent or dataset.children):
         cause = "its rows are tied to those of another table by a foreign key, which the other tiers cannot follow"
         hint = f"Run `tiering untier {dataset.root.name}` for their time range, and delete them with SQL."
         raise errors.BadArgument("delete from", dataset.name, cause, hint)
     if not dataset.is_tiered:
-        where = f"{dataset.hot_table} with SQL" if dataset.form is Form.TABLE else "its collection with the driver"
+        where = EFFECTS[dataset.form].describe_direct_delete(dataset)
         cause = f"it does not move between tiers (state: {dataset.state})"
         raise errors.BadArgument("delete from", dataset.name, cause, f"Delete from {where}, which reaches every row.")
 
@@ -80,11 +79,8 @@ def select(stores: Stores, dataset: Dataset, find: Find) -> SelectedRows:
     require_deletable(dataset)
     require_definition(stores, dataset)
     homes = _homes(stores, dataset)
-    bounds = {begin: home.unit.end for begin, home in homes.items()}
-    if dataset.form is Form.TABLE:
-        with stores.hot.transaction("list partitions of", dataset.name, read_only=True) as connection:
-            parts = partitions.hot_and_sealed(connection, dataset)
-        bounds = {part.begin: part.end for part in parts if part.is_bounded and part.begin and part.end} | bounds
+    bounds = EFFECTS[dataset.form].hot_bounds(stores, dataset)
+    bounds |= {begin: home.unit.end for begin, home in homes.items()}
     known = [Unit(dataset.name, begin, end) for begin, end in sorted(bounds.items())]
     return SelectedRows(dataset, find, plan.by_unit(dataset, known, find(None)), known, homes)
 
@@ -150,11 +146,11 @@ def delete(
         if any(has_deleted_rows(item.location) for item in stores.ledger.trash(dataset.name)):
             invalidate_cache(stores)  # an earlier delete may have been killed just before it did
         return selection.summary()
-    layouts: dict[Dataset, ColumnLayout] = {}
-    if dataset.form is Form.TABLE:  # now, because the locks of the later transactions would block its queries
-        install.install_dataset(stores, dataset)  # the sealed and warm tables need the hot table's present columns
-        layouts[dataset] = record_layout(stores, dataset, actor)
-    request = DeleteRequest(stores, dataset, ledger.new_number(stores.warm), now, actor, reason, layouts.__getitem__)
+    read_layout = cache(partial(record_layout, stores, actor=actor))
+    EFFECTS[dataset.form].prepare(stores, dataset, read_layout)
+    with stores.warm.transaction("number", "a delete") as connection:
+        number = takeover.new_move_id(connection)
+    request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout)
     try:
         counts = _delete_in_rounds(request, selection, progress)
         with stores.warm.transaction("delete from", dataset.name) as connection:

@@ -4,24 +4,22 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 import pyarrow as pa
 
 from tiering.deletion.plan import Selected, Span, table_time
-from tiering.lifecycle.schema.columns import read_layout
-from tiering.model import EXACT_COLUMN, Column, Dataset, Form, Kind, Unit
+from tiering.deletion.unit import EFFECTS
+from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch, time_literal
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
 from tiering.query.api import query
-from tiering.query.engine import literal, opened, quoted
+from tiering.query.engine import quoted
 from tiering.query.plan.syntax import BadQuery
-from tiering.query.stores import duck
-from tiering.stores.bson.text import id_element, id_text
-from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.bson.text import id_element
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.copy.text import encode_rows
 
@@ -44,13 +42,8 @@ class DeleteCondition:
         Raises:
             BadQuery: the text is not one boolean expression, or would take a value for NULL.
         """
-        if self.dataset.form is Form.DOCUMENTS:
-            key: Sequence[Column] = ()
-            selected = ["_id", EXACT_COLUMN]
-        else:
-            columns = {column.name: column for column in read_layout(self.stores, self.dataset).live}
-            key = [columns[name] for name in self.dataset.key]
-            selected = [*map(_as_text, key), EXACT_COLUMN]
+        key = EFFECTS[self.dataset.form].key_columns(self.stores, self.dataset)
+        selected = [*map(_as_text, key), EXACT_COLUMN] if key else ["_id", EXACT_COLUMN]
         # Text that closes the parenthesis of the WHERE clause cannot also be valid inside CASE.
         listed = [f"typeof(CASE WHEN true THEN\n{self.text}\nEND)", self._micros, *selected]
         named = ", ".join(f'{expression} AS "delete {number}"' for number, expression in enumerate(listed))
@@ -129,19 +122,3 @@ def _exactly(key: Sequence[Column], row: Sequence[str | None], exact: str) -> li
     """Fill in the values that only `_exact` can hold."""
     texts = json.loads(exact)
     return [texts.get(column.name, value) for column, value in zip(key, row, strict=True)]
-
-
-def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[bytes]) -> dict[Unit, list[bytes]]:
-    """Return those of the `_id`s that the file of each cold unit has. Only that column is read."""
-    if not cold or not keys:
-        return {}
-    units, found = {record.location: record.unit for record in cold}, dict[Unit, list[bytes]]()
-    with opened(stores, "512MB", 2) as engine, duck.mapped("search", cold[0].unit.dataset):
-        duck.connect_to_files(engine, stores.objects, units)
-        engine.register("wanted", pa.table({"_id": list(map(id_text, keys))}))
-        files = f"read_parquet([{', '.join(map(literal, units))}], filename = 'delete file', union_by_name = true)"
-        for location, text in engine.execute(
-            f'SELECT "delete file", _id FROM {files} JOIN wanted USING (_id)'
-        ).fetchall():
-            found.setdefault(units[location], []).append(id_element(text))
-    return found

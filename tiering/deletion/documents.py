@@ -5,29 +5,34 @@ The versions of an `_id` go from the oldest to the newest: cold, warm, hot. Only
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence, Set
 from dataclasses import replace
+from datetime import datetime
 from itertools import islice
 
+import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.deletion import plan
-from tiering.deletion.condition import find_in_files
 from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.request import DeleteRequest, DeleteSelection
-from tiering.deletion.stores import ledger as deletes
-from tiering.lifecycle.documents import collections, locations, rehydrate, trash, warm_to_cold
+from tiering.lifecycle.documents import collections, locations, trash, warm_to_cold
 from tiering.lifecycle.documents.collections import unseen
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext, require_equal, require_no_hold
-from tiering.model import Dataset, State, Tier, Unit
+from tiering.lifecycle.read_copies import forget_read_copy
+from tiering.lifecycle.schema.columns import ColumnLayout
+from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.model.document_time import TimeField
 from tiering.policy.spans import unit_of
+from tiering.query.engine import literal, opened
+from tiering.query.stores import duck
 from tiering.stores.bson.batches import RawBatch, digests, ids
+from tiering.stores.bson.text import id_element, id_text
 from tiering.stores.bson.typed import typed
-from tiering.stores.ledger import trash as ledger
+from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
 from tiering.stores.ledger.units import units
@@ -45,6 +50,21 @@ def _trash(work: MoveContext) -> DatasetCollection:
 
 class DocumentDeletion(DeletionEffects):
     """Deletes from a collection's units."""
+
+    def describe_direct_delete(self, dataset: Dataset) -> str:
+        """Point to the driver."""
+        return "its collection with the driver"
+
+    def key_columns(self, stores: Stores, dataset: Dataset) -> list[Column]:
+        """Return none."""
+        return []
+
+    def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
+        """Return none: a collection has no partitions."""
+        return {}
+
+    def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
+        """Do nothing: the policy declares a collection's columns."""
 
     def trash_of(self, work: MoveContext) -> tuple[str, str]:
         """Return the store and the location of the unit's deleted documents."""
@@ -73,7 +93,7 @@ class DocumentDeletion(DeletionEffects):
 
     def has_unretired_source(self, request: DeleteRequest, connection: Connection, unit: Unit) -> bool:
         """Return whether a committed move has yet to remove the documents that it copied."""
-        return deletes.has_unsettled(connection, unit)
+        return takeover.has_unsettled(connection, unit)
 
     def rewrite(self, work: MoveContext, target: DeleteSelection, old: UnitRecord) -> tuple[MoveRecord, int] | None:
         """Remove the documents from a warm unit, or write and verify a cold unit's file without them.
@@ -95,7 +115,7 @@ class DocumentDeletion(DeletionEffects):
     def commit(self, work: MoveContext, connection: Connection, old: UnitRecord) -> MoveRecord:
         """Record the unit's next generation. A unit that has no documents left leaves the ledger."""
         if old.tier is Tier.COLD:
-            rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
+            forget_read_copy(work.stores, connection, work.dataset, work.unit.begin)
             if work.record.row_count:
                 return lake_file.publish(work, connection, replaces=old)
             lake_file.withdraw(work, connection, old)
@@ -108,8 +128,11 @@ class DocumentDeletion(DeletionEffects):
                 connection, UnitRecord(work.unit, Tier.WARM, warm.collection, False, count, size)
             )
         else:
-            ledger.forget_unit(connection, work.unit)
+            takeover.forget_unit(connection, work.unit)
         return work.advance(connection, State.COMMITTED, target=warm.collection, row_count=count)
+
+    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
+        """Do nothing: MongoDB keeps no record of units."""
 
     def delete_hot(self, work: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the documents that have not changed to the trash, those left in the warm collection first."""
@@ -241,4 +264,22 @@ def _unchanged_in(place: DatasetCollection, batch: RawBatch) -> RawBatch:
 def _recount(work: MoveContext, connection: Connection, unit: Unit) -> None:
     for record in units(connection, unit.dataset, unit.begin, fingerprints=False):
         if record.tier is Tier.WARM:
-            ledger.recount_unit(connection, record.unit, collections.warm_of(work).count(record.unit))
+            takeover.recount_unit(connection, record.unit, collections.warm_of(work).count(record.unit))
+
+
+def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[bytes]) -> dict[Unit, list[bytes]]:
+    """Return those of the `_id`s that the file of each cold unit has. Only that column is read."""
+    if not cold or not keys:
+        return {}
+    by_location, ids_by_unit = {record.location: record.unit for record in cold}, dict[Unit, list[bytes]]()
+    with opened(stores, "512MB", 2) as engine, duck.mapped("search", cold[0].unit.dataset):
+        duck.connect_to_files(engine, stores.objects, by_location)
+        engine.register("wanted", pa.table({"_id": list(map(id_text, keys))}))
+        files = (
+            f"read_parquet([{', '.join(map(literal, by_location))}], filename = 'delete file', union_by_name = true)"
+        )
+        for location, text in engine.execute(
+            f'SELECT "delete file", _id FROM {files} JOIN wanted USING (_id)'
+        ).fetchall():
+            ids_by_unit.setdefault(by_location[location], []).append(id_element(text))
+    return ids_by_unit

@@ -2,20 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Set
+from collections.abc import Callable, Sequence, Set
+from datetime import datetime
 from typing import Protocol
 
 from psycopg2.extensions import connection as Connection
 
 from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.lifecycle.move_context import MoveContext
-from tiering.model import Dataset, Unit
+from tiering.lifecycle.schema.columns import ColumnLayout
+from tiering.model import Column, Dataset, Unit
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 
 
 class DeletionEffects(Protocol):
     """The effects of a delete and its undo on one unit. `connection` is the ledger's open transaction."""
+
+    def describe_direct_delete(self, dataset: Dataset) -> str:
+        """Say where and how to delete from a dataset that does not move."""
+
+    def key_columns(self, stores: Stores, dataset: Dataset) -> list[Column]:
+        """Return the columns that identify a row; none if `_id` does."""
+
+    def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
+        """Return start → end of the units that the hot store has laid out."""
+
+    def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
+        """Do what the locks of the later transactions would block."""
 
     def trash_of(self, work: MoveContext) -> tuple[str, str]:
         """Return the store and the location that keep the unit's deleted rows."""
@@ -34,6 +48,9 @@ class DeletionEffects(Protocol):
 
     def commit(self, work: MoveContext, connection: Connection, old: UnitRecord) -> MoveRecord:
         """Make the next generation authoritative. A unit without rows leaves the ledger."""
+
+    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
+        """Tell the hot store that a unit without rows has left the ledger."""
 
     def delete_hot(self, work: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the hot rows that have not changed to the trash, and return how many."""

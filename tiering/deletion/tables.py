@@ -2,26 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence, Set
-from contextlib import closing
+from collections.abc import Callable, Sequence, Set
+from datetime import datetime
 
-import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
 from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.deletion.stores.postgres import KEYS, ROWS, UnitRows
+from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext, fingerprint_of, verify_copy
-from tiering.lifecycle.schema.columns import initial_defaults
+from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, read_layout
+from tiering.lifecycle.schema.late_writes import unguard_emptied
 from tiering.lifecycle.tables import hot_to_warm, merge
+from tiering.lifecycle.tables.stored_unit import open_stored_unit
 from tiering.lifecycle.tables.undo import in_hot, trashed_names
 from tiering.model import Column, Dataset, State, Tier, Unit
-from tiering.stores.ledger import trash
+from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord, fingerprint_to_json
 from tiering.stores.opening import Stores
-from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import identifier
@@ -30,6 +31,26 @@ from tiering.stores.warm.rehydrate import forget_copy
 
 class TableDeletion(DeletionEffects):
     """Deletes from a table's units."""
+
+    def describe_direct_delete(self, dataset: Dataset) -> str:
+        """Name the hot table."""
+        return f"{dataset.hot_table} with SQL"
+
+    def key_columns(self, stores: Stores, dataset: Dataset) -> list[Column]:
+        """Return the key with the hot table's present types."""
+        by_name = {column.name: column for column in read_layout(stores, dataset).live}
+        return [by_name[name] for name in dataset.key]
+
+    def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
+        """Return the bounds of the hot and sealed partitions."""
+        with stores.hot.transaction("list partitions of", dataset.name, read_only=True) as connection:
+            parts = partitions.hot_and_sealed(connection, dataset)
+        return {part.begin: part.end for part in parts if part.is_bounded and part.begin and part.end}
+
+    def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
+        """Give the sealed and warm tables the hot table's present columns, and read them."""
+        install_dataset(stores, dataset)
+        read_layout(dataset)
 
     def trash_of(self, work: MoveContext) -> tuple[str, str]:
         """Return the store and the name of the table that keeps the unit's deleted rows."""
@@ -102,8 +123,12 @@ class TableDeletion(DeletionEffects):
             lake_file.withdraw(work, connection, old)
         else:
             work.trash_partition(connection, old, "old")
-        trash.forget_unit(connection, work.unit)
+        takeover.forget_unit(connection, work.unit)
         return work.record
+
+    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
+        """Stop guarding writes to the unit's range."""
+        unguard_emptied(stores, dataset, unit)
 
     def delete_hot(self, work: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the hot, late and sealed rows that have not changed to the trash atomically; return how many."""
@@ -135,7 +160,8 @@ class TableDeletion(DeletionEffects):
             rows = _rows(work, hot)
             rows.create_keys(partitions.hot_parent(work.dataset))
             if home and home.tier is not Tier.EXPIRED:
-                pgcopy.write_rows(hot, identifier(KEYS), key, _read(work, home, key))
+                with open_stored_unit(work.stores, work.dataset, home, key) as copy:
+                    copy.load_part(hot, KEYS)
             sources = trashed_names(work, hot, item.location, trash.field_ids(connection, item))
             return rows.insert_absent(item.location, sources, initial_defaults(work.columns()))
 
@@ -153,16 +179,6 @@ def _keep(work: MoveContext, gone: str) -> int:
         rows.create_rows()
         pgcopy.stream_table(reading, identifier(gone), writing, identifier(ROWS), work.columns())
         return rows.keep_unhidden(_trash_table(work))
-
-
-def _read(work: MoveContext, home: UnitRecord, columns: tuple[Column, ...]) -> Iterator[pa.RecordBatch]:
-    if home.tier is Tier.COLD:
-        with lake_file.fetched(work.stores, home) as file:
-            yield from parquet.read_parquet_batches(file, columns)
-        return
-    with closing(work.stores.warm.connect(f"read {home.unit}")) as reading:
-        relation = work.stores.warm_tables.relation(reading, work.dataset, home, work.stored_columns())
-        yield from pgcopy.read_batches(reading, relation, columns)
 
 
 def _trash_table(work: MoveContext) -> str:

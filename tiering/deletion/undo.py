@@ -13,7 +13,6 @@ from functools import cache, partial
 
 from tiering import errors
 from tiering.deletion import plan
-from tiering.deletion.stores import ledger as deletes
 from tiering.deletion.unit import EFFECTS
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
@@ -24,10 +23,10 @@ from tiering.lifecycle.move_context import MoveContext, retrying
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.undo.undo_requests import UndoableMove, without_erasure
-from tiering.model import Dataset, Form, Tier, Transition
+from tiering.model import Dataset, Tier, Transition
 from tiering.policy.spans import add
-from tiering.stores.ledger import trash
-from tiering.stores.ledger.units import units
+from tiering.stores.ledger import takeover, trash
+from tiering.stores.ledger.units import read_unit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
@@ -77,9 +76,7 @@ def undo_deletes(
     marks.require_reconciled(stores, "undo", needs)
     lifecycle.finish_open(stores, dataset, now, actor)
     read_layout = cache(partial(record_layout, stores, actor=actor))
-    if dataset.form is Form.TABLE:
-        install.install_dataset(stores, dataset)
-        read_layout(dataset)  # before the transactions, whose locks would block its queries
+    EFFECTS[dataset.form].prepare(stores, dataset, read_layout)
 
     def undo_one(one: UndoableMove) -> UndoableMove:
         work = MoveContext(stores, dataset, stores.ledger.move(one.move_id), now, actor, read_layout)
@@ -109,12 +106,11 @@ def _give_back(work: MoveContext, reason: str) -> int:
         item = next((item for item in items if has_deleted_rows(item.location)), None)
         if item is None:
             raise errors.NotFound("undo", unit.name, "the sweep has destroyed its deleted rows")
-        open_id = trash.block_moves(connection, unit, "undo")
-        trash.take_leases(connection, unit, [open_id] if open_id else [])
-        home = next(iter(units(connection, unit.dataset, unit.begin)), None)
+        takeover.take_unit(connection, unit, "undo")
+        home = read_unit(connection, unit)
         if home:
             readable.require_readable(stores, home, work.now)
         count = EFFECTS[work.dataset.form].give_back(work, connection, item, home)
-        deletes.mark_given_back(connection, work.record)
+        takeover.mark_given_back(connection, work.record)
         work.audit(connection, "undo", delete=work.record.details.delete_number, rows=count, reason=reason)
     return count

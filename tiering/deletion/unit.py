@@ -17,19 +17,17 @@ from tiering import errors
 from tiering.deletion.documents import DocumentDeletion
 from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
-from tiering.deletion.stores import ledger
 from tiering.deletion.tables import TableDeletion
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cancel import cancel, cancel_if_abandoned
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.move_context import MoveContext, require_no_hold, retrying
 from tiering.lifecycle.plan.marks import LAKE
-from tiering.lifecycle.schema.late_writes import unguard_emptied
 from tiering.model import Form, State, Tier, TimeFormat, Transition
-from tiering.stores.ledger import trash
+from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding
-from tiering.stores.ledger.units import audit, units
+from tiering.stores.ledger.units import audit, read_unit
 from tiering.stores.ledger.validations import forget_samples
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
@@ -56,8 +54,8 @@ def delete_from(request: DeleteRequest, target: DeleteSelection) -> int:
             return 0
         finally:
             cancel_if_abandoned(work)
-        if home is None and work.dataset.form is Form.TABLE:
-            _patiently(unguard_emptied, request.stores, request.dataset, target.unit)
+        if home is None:
+            _patiently(EFFECTS[work.dataset.form].forget_emptied, request.stores, request.dataset, target.unit)
     if target.versions:
         if count:  # so that a restore which loses the commit is noticed before the hot rows go
             marks.guard_move(request.stores, "delete", marks.stores_of(request.stores, request.dataset), advances=True)
@@ -67,13 +65,8 @@ def delete_from(request: DeleteRequest, target: DeleteSelection) -> int:
 
 def _lock(stores: Stores, connection: Connection, target: DeleteSelection) -> MoveRecord | None:
     """Keep the unit from moving until the transaction ends, and return its open move."""
-    open_id = trash.block_moves(connection, target.unit, "delete")
-    trash.take_leases(connection, target.unit, [open_id] if open_id else [], "delete")
+    open_id = takeover.take_unit(connection, target.unit, "delete")
     return stores.ledger.move(open_id) if open_id else None
-
-
-def _home(connection: Connection, target: DeleteSelection) -> UnitRecord | None:
-    return next(iter(units(connection, target.unit.dataset, target.unit.begin)), None)
 
 
 def _begin(request: DeleteRequest, target: DeleteSelection) -> tuple[MoveContext, UnitRecord | None] | None:
@@ -84,12 +77,12 @@ def _begin(request: DeleteRequest, target: DeleteSelection) -> tuple[MoveContext
     """
     stores, dataset, effects = request.stores, request.dataset, EFFECTS[request.dataset.form]
     with stores.warm.transaction("delete from", target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        other, home = _lock(stores, connection, target), _home(connection, target)
+        other, home = _lock(stores, connection, target), read_unit(connection, target.unit)
         if not is_same_copy(home, target.home):
             return None
         if home and other:
             cancel(request.work(other), connection, "a delete")
-            if not is_same_copy(_home(connection, target), home):
+            if not is_same_copy(read_unit(connection, target.unit), home):
                 return None
         if not (home and effects.has_unretired_source(request, connection, home.unit)):
             is_stored = home is not None and home.tier is not Tier.EXPIRED
@@ -99,7 +92,7 @@ def _begin(request: DeleteRequest, target: DeleteSelection) -> tuple[MoveContext
             if dataset.time_format is not TimeFormat.DATE:  # an undo reads the trash by it
                 details |= MoveDetails(time_format=dataset.time_format, time_zone=dataset.time_zone)
             state, source = State.SEALED if is_stored else State.COMMITTED, f"hot.{dataset.name}"
-            record = trash.insert_move(connection, unit, Transition.DELETE, state, source, details)
+            record = takeover.insert_move(connection, unit, Transition.DELETE, state, source, details)
             work = request.work(record)
             require_no_hold(work, connection, "delete from")
             work.trash(connection, *effects.trash_of(work))
@@ -130,7 +123,7 @@ def _rewrite(work: MoveContext, target: DeleteSelection, old: UnitRecord) -> tup
             done = work.at(effects.commit(work, connection, old))
             done.advance(connection, State.COMMITTED, source=old.location, details=superseding(old))
             work.audit(connection, "delete-rewrite", rows_before=old.row_count, rows=record.row_count, tier=old.tier)
-            return _home(connection, target)
+            return read_unit(connection, target.unit)
 
     home: UnitRecord | None = _patiently(commit)
     return count, home
@@ -145,16 +138,18 @@ def _delete_hot(work: MoveContext, target: DeleteSelection) -> int:
     while True:
         with stores.warm.transaction("delete from", target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             other = _lock(stores, connection, target)
-            if not is_same_copy(_home(connection, target), target.home):
+            if not is_same_copy(read_unit(connection, target.unit), target.home):
                 return 0
             if other and other.transition is not Transition.HOT_TO_WARM:
                 cancel(work.at(other), connection, "a delete")
-            elif not (other and ledger.reset_move(connection, other)):
+            elif other and (other.details.is_checked or other.state in (State.COPIED, State.VERIFIED)):
+                takeover.reset_move(connection, other.move_id)
+            else:
                 require_no_hold(work, connection, "delete from")
                 forget_samples(connection, target.unit)  # a checkpoint may have run since the delete began
                 count = effects.delete_hot(work, connection, target)
                 if other and effects.retire_if_empty(work.at(other), connection):
-                    trash.mark_undone(connection, [other.move_id], other.unit.generation)
+                    takeover.mark_undone(connection, [other.move_id], other.unit.generation)
                     details = {"move_id": other.move_id, "reason": "a delete left no rows"}
                     audit(connection, work.owner, "cancel", work.dataset.name, other.unit.begin, details)
                 return count

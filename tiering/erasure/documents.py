@@ -20,37 +20,76 @@ from tiering.lifecycle.plan.compliance import subject_path
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.document_time import time_field
 from tiering.policy.spans import unit_of
-from tiering.stores.ledger.trash import recount_unit
+from tiering.stores.ledger.takeover import recount_unit, reset_for_erasure
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 
-def find(stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
-    """Find the collections of a dataset that contain the person's documents, and count them per unit."""
-    places = []
-    for store, documents in servers(stores):
-        for collection in _collections(documents, dataset):
-            times = filter(person.covers, _times(documents, collection, dataset, person))
-            if counts := Counter(unit_of(instant, dataset.unit)[0] if instant else None for instant in times):
-                places.append(PersonRows("documents", f"{store}:{collection}", dataset.name, dict(counts)))
-    return places
+class DocumentErasure:
+    """Erases from the hot and warm collections of a dataset."""
 
+    def find(self, stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
+        """Find the collections of a dataset that contain the person's documents, and count them per unit."""
+        places = []
+        for store, documents in servers(stores):
+            for collection in _collections(documents, dataset):
+                times = filter(person.covers, _times(documents, collection, dataset, person))
+                if counts := Counter(unit_of(instant, dataset.unit)[0] if instant else None for instant in times):
+                    places.append(PersonRows("documents", f"{store}:{collection}", dataset.name, dict(counts)))
+        return places
 
-def subjects(stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
-    """Yield the subject values of each collection of a dataset, with the earliest time of their documents."""
-    for _, documents in servers(stores):
-        for collection in _collections(documents, dataset):
-            yield from person_documents.subjects(documents, collection, subject_path(dataset), time_field(dataset))
+    def subjects(self, stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
+        """Yield the subject values of each collection of a dataset, with the earliest time of their documents."""
+        for _, documents in servers(stores):
+            for collection in _collections(documents, dataset):
+                yield from person_documents.subjects(documents, collection, subject_path(dataset), time_field(dataset))
 
+    def times_after(
+        self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
+    ) -> Iterator[datetime]:
+        """Yield the times of the person's documents in these places that are dated after `until`."""
+        of = dict(servers(stores))
+        for store, collection in (item.place.split(":", 1) for item in places if item.store == "documents"):
+            yield from (at for at in _times(of[store], collection, dataset, person) if at and at > until)
 
-def times_after(
-    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
-) -> Iterator[datetime]:
-    """Yield the times of the person's documents in these places that are dated after `until`."""
-    of = dict(servers(stores))
-    for store, collection in (item.place.split(":", 1) for item in places if item.store == "documents"):
-        yield from (at for at in _times(of[store], collection, dataset, person) if at and at > until)
+    def erase(
+        self,
+        stores: Stores,
+        dataset: Dataset,
+        places: Sequence[PersonRows],
+        person: DataSubject,
+        erasure: RunningErasure,
+        spared: Spared,
+        actor: str,
+    ) -> None:
+        """Delete the documents found, except in the spared time ranges, and update the counts of warm units.
+
+        Raises:
+            LeaseHeld: a unit is being moved; the caller retries.
+        """
+        of = dict(servers(stores))
+        kept = {begin for begin, _ in spared}
+        for item in places:
+            store, collection = item.place.split(":", 1)
+            begins = sorted(begin for begin in item.counts if begin is not None and begin not in kept)
+            if not begins and None not in item.counts:
+                continue
+            with stores.warm.transaction("erase", item.place, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger:
+                for begin in begins or [datetime.min]:
+                    erasures.require_no_hold(ledger, Unit(dataset.name, begin, begin))
+                for begin in begins:
+                    reset_for_erasure(ledger, dataset.name, begin)
+                removed = person_documents.remove(
+                    of[store], collection, subject_path(dataset), person, time_field(dataset), spared
+                )
+                if collection == f"warm_{dataset.name}":
+                    _recount(stores, dataset, of[store], collection, begins)
+                erasures.recount_rehydrated(ledger, collection, removed)
+                erasures.record_done(ledger, erasure, item.place, {"removed": removed})
+
+    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
+        """Do nothing: MongoDB keeps no record of units."""
 
 
 def _times(documents: MongoDatabase, collection: str, dataset: Dataset, person: DataSubject) -> list[datetime | None]:
@@ -73,40 +112,6 @@ def _collections(documents: MongoDatabase, dataset: Dataset) -> list[str]:
         for c in documents.collections()
         if c in (dataset.hot_collection, f"warm_{name}") or is_trash(c, name) or read_copy.fullmatch(c)
     ]
-
-
-def erase(
-    stores: Stores,
-    dataset: Dataset,
-    places: Sequence[PersonRows],
-    person: DataSubject,
-    erasure: RunningErasure,
-    spared: Spared,
-) -> None:
-    """Delete the documents found, except in the spared time ranges, and update the counts of warm units.
-
-    Raises:
-        LeaseHeld: a unit is being moved; the caller retries.
-    """
-    of = dict(servers(stores))
-    kept = {begin for begin, _ in spared}
-    for item in places:
-        store, collection = item.place.split(":", 1)
-        begins = sorted(begin for begin in item.counts if begin is not None and begin not in kept)
-        if not begins and None not in item.counts:
-            continue
-        with stores.warm.transaction("erase", item.place, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger:
-            for begin in begins or [datetime.min]:
-                erasures.require_no_hold(ledger, Unit(dataset.name, begin, begin))
-            for begin in begins:
-                erasures.reset_moves(ledger, dataset.name, begin)
-            removed = person_documents.remove(
-                of[store], collection, subject_path(dataset), person, time_field(dataset), spared
-            )
-            if collection == f"warm_{dataset.name}":
-                _recount(stores, dataset, of[store], collection, begins)
-            erasures.recount_rehydrated(ledger, collection, removed)
-            erasures.record_done(ledger, erasure, item.place, {"removed": removed})
 
 
 def _recount(

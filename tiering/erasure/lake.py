@@ -11,33 +11,31 @@ import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import IO
 
 import pyarrow as pa
-from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.erasure.effects import effects_of
 from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, begin_in_key, minus
 from tiering.erasure.stores import lake as person_parquet
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle.compliance import compliance_records
-from tiering.lifecycle.documents import rehydrate as rehydrate_documents
 from tiering.lifecycle.documents.collections import fingerprint_file
-from tiering.lifecycle.lake.lake_file import fetched, lake_key
-from tiering.lifecycle.lake.readable import is_out_of_lake
+from tiering.lifecycle.lake.lake_file import fetched, lake_key, swap_cold, write_lake_file
 from tiering.lifecycle.move_context import require_equal
 from tiering.lifecycle.plan.compliance import ErasedObjects
-from tiering.lifecycle.schema.late_writes import unguard_emptied
-from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, Tier, Unit
+from tiering.lifecycle.read_copies import forget_read_copy
+from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Tier, Unit
 from tiering.model.text import plural
-from tiering.stores.lake.commit import change_files
-from tiering.stores.lake.file import LakeFile
+from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger.objects import forget_objects
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.trash import delete_unit
+from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
+from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.ledger.units import audit, units
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
@@ -175,7 +173,7 @@ def erase(
 
 
 def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: DataSubject) -> RewrittenFile:
-    with fetched(stores, record) as old, tempfile.TemporaryFile(dir=stores.scratch_dir) as new:
+    with fetched(stores, record) as old:
         columns = person_parquet.columns_of(old)
 
         def rows(*, keep: bool) -> Iterator[pa.RecordBatch]:
@@ -183,7 +181,7 @@ def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: DataS
             batches = parquet.read_parquet_batches(old, columns)
             return person_parquet.split(batches, dataset, person, keep=keep)
 
-        compared = _fingerprint_columns(dataset, record, columns)
+        compared = _fingerprint_columns(record, columns)
 
         def hash_old(version: int) -> Fingerprint:
             old.seek(0)
@@ -199,17 +197,10 @@ def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: DataS
         if expected.row_count == 0:
             return RewrittenFile(record, None, removed.row_count)
         old.seek(0)
-        about, order = read_footer(old)[0], dataset.sort or dataset.key
-        footer = about.footer if about else None
-        written = parquet.write_parquet(rows(keep=True), columns, order, new, scratch=stores.scratch_dir, footer=footer)
-        key = lake_key(record.unit, dataset.unit, written.sha256)
-        new.seek(0)
-        with suppress(errors.AlreadyExists):  # content-addressed, so an earlier attempt uploaded the same file
-            stores.objects.put_new(key, new, written.size_bytes, written.sha256)
-    made = UnitRecord(
-        record.unit, Tier.COLD, stores.location(key), False, written.row_count, written.size_bytes, expected,
-        written.sha256,
-    )  # fmt: skip
+        about = read_footer(old)[0]
+        with write_lake_file(stores, dataset, rows(keep=True), columns, about.footer if about else None) as new:
+            key = lake_key(record.unit, dataset.unit, new.receipt.sha256)
+            made = replace(new.upload(record.unit, key), fingerprint=expected)
     with fetched(stores, made) as file:
         require_equal(
             str(record.unit), expected, fingerprint_file(dataset, parquet.read_parquet_batches(file, columns), compared)
@@ -217,9 +208,9 @@ def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: DataS
     return RewrittenFile(record, made, removed.row_count)
 
 
-def _fingerprint_columns(dataset: Dataset, record: UnitRecord, columns: tuple[Column, ...]) -> tuple[Column, ...]:
+def _fingerprint_columns(record: UnitRecord, columns: tuple[Column, ...]) -> tuple[Column, ...]:
     """Choose the columns to compare: those in the ledger's fingerprint, or all if there is none."""
-    if record.fingerprint is None or dataset.form is Form.DOCUMENTS:
+    if record.fingerprint is None:
         return columns
     names = {column.name for column in record.fingerprint.columns}
     return tuple(column for column in columns if column.name in names)
@@ -230,26 +221,19 @@ def _swap(
 ) -> None:
     """Publish the new files and retire the old ones in one transaction. Units that changed meanwhile are skipped."""
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
-        _lock_publishing(connection, dataset)
+        lock_publisher(connection, dataset.name)
         current = {record.unit.begin: record for record in units(connection, dataset.name)}
         swapped = [r for r in rewritten if current.get(r.old.unit.begin) == r.old]
         for item in swapped:
             erasures.require_no_hold(connection, item.old.unit)
-            erasures.reset_moves(connection, dataset.name, item.old.unit.begin)
-            rehydrate_documents.forget(stores, connection, dataset, item.old.unit.begin)
+            reset_for_erasure(connection, dataset.name, item.old.unit.begin)
+            forget_read_copy(stores, connection, dataset, item.old.unit.begin)
         if not swapped:
             return
-        change_files(
-            connection,
-            stores.lake,
-            dataset.name,
-            add=[LakeFile(r.new.location, r.new.size_bytes, r.new.row_count) for r in swapped if r.new],
-            remove=[r.old.location for r in swapped if not is_out_of_lake(r.old)],
-        )
+        new_records = [item.new for item in swapped if item.new]
+        swap_cold(stores, connection, dataset, [item.old for item in swapped], new_records)
         for item in swapped:
-            if item.new:
-                stores.ledger.put_unit(connection, item.new)
-            else:
+            if not item.new:
                 # Remove an empty unit, so that later rows are ordinary hot rows and move as usual.
                 delete_unit(connection, item.old.unit)
             details = {"before": item.old.sha256, "after": item.new.sha256 if item.new else "",
@@ -259,13 +243,9 @@ def _swap(
         details = {"erasure": erasure.erasure_id, "files": len(swapped), "rows": sum(r.row_count for r in swapped)}
         audit(connection, actor, "erase-rewrite", dataset.name, None, details)
     for item in swapped:
-        if not item.new and dataset.form is Form.TABLE:
+        if not item.new:
             with suppress(errors.CommitConflict):  # the old files must still be purged; the guard only stays stricter
-                unguard_emptied(stores, dataset, item.old.unit)
-
-
-def _lock_publishing(connection: Connection, dataset: Dataset) -> None:
-    execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"tiering.publish.{dataset.name}",))
+                effects_of(dataset).forget_emptied(stores, dataset, item.old.unit)
 
 
 def purge(stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasure: RunningErasure, actor: str) -> None:
@@ -275,11 +255,11 @@ def purge(stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasur
     publish lock, under which manifests are written, so an unreferenced manifest cannot become referenced.
     """
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
-        _lock_publishing(connection, dataset)
+        lock_publisher(connection, dataset.name)
         begins = {begin for item in places for begin in item.counts if begin is not None}
         for begin in sorted(begins):
             erasures.require_no_hold(connection, Unit(dataset.name, begin, begin))
-            erasures.reset_moves(connection, dataset.name, begin)
+            reset_for_erasure(connection, dataset.name, begin)
         execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
         referenced = _expire_snapshots(stores, dataset)
         current = {record.unit.begin: record for record in units(connection, dataset.name, fingerprints=False)}
@@ -295,7 +275,7 @@ def purge(stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasur
         stores.objects.delete([stores.key(place) for place in old])
         stores.objects.delete_versions(manifests)
         for place in old:
-            erasures.mark_reclaimed(connection, "lake", place)
+            set_reclaimed(connection, "lake", place, is_gone=True)
             forget_objects(connection, stores.lake_bucket, [stores.key(place)])
             erasures.record_done(connection, erasure, place, {})
         audit(connection, actor, "erase-purge", dataset.name, None, {"erasure": erasure.erasure_id, "files": len(old)})
@@ -316,7 +296,7 @@ def purge_manifests(
     if not back and not (went_back and any(key.startswith(f"lake/{dataset.name}/") for key in erased_keys)):
         return []
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
-        _lock_publishing(connection, dataset)
+        lock_publisher(connection, dataset.name)
         manifests = _unreferenced_manifests(stores, dataset, _expire_snapshots(stores, dataset))
         stores.objects.delete_versions(manifests)
         count = len(back & {key for key, _ in manifests})

@@ -14,7 +14,8 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_r
 
 from tiering import errors
 from tiering.access.plan.sessions import keys_of
-from tiering.erasure import documents, lake, samples, tables
+from tiering.erasure import lake, samples, tables
+from tiering.erasure.effects import effects_of
 from tiering.erasure.plan import DataSubject, ErasureObstacle, PersonRows
 from tiering.erasure.search import datasets
 from tiering.erasure.stores import ledger as erasures
@@ -25,7 +26,7 @@ from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.planning.survey import read_grid
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
 from tiering.model.table_time import on_clock
 from tiering.policy.spans import due, unit_of
 from tiering.stores.opening import Stores
@@ -61,7 +62,7 @@ def plan_erasure(stores: Stores, person: DataSubject, skipped: Collection[str] =
 
 
 def _find(stores: Stores, dataset: Dataset, person: DataSubject, skipped: Collection[str]) -> list[PersonRows]:
-    places = (documents if dataset.form is Form.DOCUMENTS else tables).find(stores, dataset, person)
+    places = effects_of(dataset).find(stores, dataset, person)
     return [*places, *lake.find(stores, dataset, person, skipped)]
 
 
@@ -101,8 +102,7 @@ def times_after(stores: Stores, plan: ErasurePlan, person: DataSubject, until: d
         current = read_grid(stores, dataset).unit_at(on_clock(dataset, until))[0] if mine else until
         places = [item for item in mine if any(begin is None or begin >= current for begin in item.counts)]
         if places:
-            module = documents if dataset.form is Form.DOCUMENTS else tables
-            times.update(module.times_after(stores, dataset, places, person, until))
+            times.update(effects_of(dataset).times_after(stores, dataset, places, person, until))
             times.update(lake.times_after(stores, dataset, places, person, until))
     return tuple(sorted(times))
 
@@ -169,10 +169,8 @@ def _round(
         spared = list(map(read_grid(stores, dataset).unit_at, blocked)) if blocked else []
         if mine and dataset.is_tiered:
             lifecycle.finish_open(stores, dataset, now, actor)
-        if in_documents := [item for item in mine if item.store == "documents"]:
-            documents.erase(stores, dataset, in_documents, person, erasure, spared)
-        if in_tables := [item for item in mine if item.store in ("hot", "warm")]:
-            tables.erase(stores, dataset, in_tables, person, erasure, spared, actor)
+        if in_databases := [item for item in mine if item.store != "lake"]:
+            effects_of(dataset).erase(stores, dataset, in_databases, person, erasure, spared, actor)
         if in_lake := [item for item in mine if item.store == "lake"]:
             lake.erase(stores, dataset, in_lake, person, erasure, now, actor)
         elif dataset.name in unfinished:

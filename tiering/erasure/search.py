@@ -14,7 +14,8 @@ from datetime import datetime
 import pyarrow as pa
 
 from tiering import errors
-from tiering.erasure import documents, lake, tables
+from tiering.erasure import lake
+from tiering.erasure.effects import effects_of
 from tiering.erasure.plan import OutstandingPlace, begin_in_key
 from tiering.erasure.stores import lake as person_parquet
 from tiering.erasure.stores import ledger as erasures
@@ -22,7 +23,7 @@ from tiering.erasure.stores import redis as person_redis
 from tiering.lifecycle.lake.readable import UNREADABLE
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.lifecycle.plan.storage_class import known_class
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
 from tiering.model.table_time import off_clock, on_clock
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
@@ -56,7 +57,7 @@ def search(stores: Stores, registry: ErasureRegistry, erased_keys: Collection[st
     """Search every store. Read-only."""
     result = search_lake(stores, registry, erased_keys)
     for dataset in datasets(stores):
-        subjects = (documents if dataset.form is Form.DOCUMENTS else tables).subjects(stores, dataset)
+        subjects = effects_of(dataset).subjects(stores, dataset)
         result.names |= _matches(registry, _earliest(dataset, subjects))
     try:
         if person_redis.marker(stores.heat) != registry.digest:

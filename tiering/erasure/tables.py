@@ -35,10 +35,12 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.schema.columns import warm_columns
 from tiering.lifecycle.schema.late_writes import unguard_emptied
+from tiering.lifecycle.tables.merge import swap_warm
 from tiering.model import Dataset, Fingerprint, Tier, Unit
 from tiering.policy.spans import EPOCH, unit_of
 from tiering.stores.ledger.records import UnitRecord, fingerprint_to_json
-from tiering.stores.ledger.trash import delete_unit
+from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
+from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.ledger.units import audit, units
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import fingerprint as pghash
@@ -46,41 +48,76 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, identifier, names
 
 
-def find(stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
-    """Find the tables that contain the person's rows, and count them per unit."""
-    places, grid = [], read_grid(stores, dataset)
-    for store, database in databases(stores):
-        with database.transaction("find a person in", dataset.name, read_only=True) as connection:
-            bind(connection, person)
-            for table in _tables(stores, connection, dataset):
-                counts: dict[datetime | None, int] = {}
-                for instant, count in count_by_day(connection, dataset, table, person, grid.odd_edges):
-                    begin = grid.unit_at(instant)[0] if instant and not dataset.is_state_table else None
-                    counts[begin] = counts.get(begin, 0) + count
-                if counts:
-                    places.append(PersonRows(store, table.name, dataset.name, counts))
-    return places
+class TableErasure:
+    """Erases from the hot and warm tables of a dataset."""
 
+    def find(self, stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
+        """Find the tables that contain the person's rows, and count them per unit."""
+        places, grid = [], read_grid(stores, dataset)
+        for store, database in databases(stores):
+            with database.transaction("find a person in", dataset.name, read_only=True) as connection:
+                bind(connection, person)
+                for table in _tables(stores, connection, dataset):
+                    counts: dict[datetime | None, int] = {}
+                    for instant, count in count_by_day(connection, dataset, table, person, grid.odd_edges):
+                        begin = grid.unit_at(instant)[0] if instant and not dataset.is_state_table else None
+                        counts[begin] = counts.get(begin, 0) + count
+                    if counts:
+                        places.append(PersonRows(store, table.name, dataset.name, counts))
+        return places
 
-def subjects(stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
-    """Yield the subject values of each table of a dataset, with the earliest time of their rows."""
-    for _, database in databases(stores):
-        with database.transaction("list the subjects of", dataset.name, read_only=True) as connection:
-            for table in _tables(stores, connection, dataset):
-                yield from person_rows.subjects(connection, dataset, table)
+    def subjects(self, stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
+        """Yield the subject values of each table of a dataset, with the earliest time of their rows."""
+        for _, database in databases(stores):
+            with database.transaction("list the subjects of", dataset.name, read_only=True) as connection:
+                for table in _tables(stores, connection, dataset):
+                    yield from person_rows.subjects(connection, dataset, table)
 
+    def times_after(
+        self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
+    ) -> Iterator[datetime]:
+        """Yield the times of the person's rows in these places that are dated after `until`."""
+        wanted = {(item.store, item.place) for item in places}
+        for store, database in databases(stores):
+            with database.transaction("find a person in", dataset.name, read_only=True) as connection:
+                bind(connection, person)
+                for table in _tables(stores, connection, dataset):
+                    if (store, table.name) in wanted:
+                        yield from person_rows.times_after(connection, dataset, table, until)
 
-def times_after(
-    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
-) -> Iterator[datetime]:
-    """Yield the times of the person's rows in these places that are dated after `until`."""
-    wanted = {(item.store, item.place) for item in places}
-    for store, database in databases(stores):
-        with database.transaction("find a person in", dataset.name, read_only=True) as connection:
-            bind(connection, person)
-            for table in _tables(stores, connection, dataset):
-                if (store, table.name) in wanted:
-                    yield from person_rows.times_after(connection, dataset, table, until)
+    def erase(
+        self,
+        stores: Stores,
+        dataset: Dataset,
+        places: Sequence[PersonRows],
+        person: DataSubject,
+        erasure: RunningErasure,
+        spared: Spared,
+        actor: str,
+    ) -> None:
+        """Erase the person from the tables found, except in the spared time ranges.
+
+        Raises:
+            LeaseHeld, CommitConflict: a unit is being moved or a table is in use; the caller retries.
+        """
+        for store, database in databases(stores):
+            mine = {item.place: item for item in places if item.store == store}
+            with database.transaction("find a person in", dataset.name, read_only=True) as connection:
+                affected = [table for table in _tables(stores, connection, dataset) if table.name in mine]
+            warm = {r.location: r for r in stores.ledger.units(dataset.name) if r.tier is Tier.WARM}
+            for table in affected:
+                if all(begin in {b for b, _ in spared} for begin in mine[table.name].counts):
+                    continue
+                if store == "warm" and table.name in warm:
+                    _rebuild(stores, dataset, warm[table.name], person, erasure, actor)
+                elif table.schema == "tiering_stage" or (table.is_compressed and table.subject_type.endswith("[]")):
+                    _drop(stores, database, dataset, table, mine[table.name], erasure)
+                else:
+                    _remove(stores, database, dataset, table, mine[table.name], person, erasure, spared)
+
+    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
+        """Stop guarding writes to the unit's range."""
+        unguard_emptied(stores, dataset, unit)
 
 
 def databases(stores: Stores) -> list[tuple[str, Postgres]]:
@@ -92,36 +129,6 @@ def databases(stores: Stores) -> list[tuple[str, Postgres]]:
 
 def _tables(stores: Stores, connection: Connection, dataset: Dataset) -> list[PersonTable]:
     return person_tables(connection, dataset, [d.name for d in stores.policies.datasets])
-
-
-def erase(
-    stores: Stores,
-    dataset: Dataset,
-    places: Sequence[PersonRows],
-    person: DataSubject,
-    erasure: RunningErasure,
-    spared: Spared,
-    actor: str,
-) -> None:
-    """Erase the person from the tables found, except in the spared time ranges.
-
-    Raises:
-        LeaseHeld, CommitConflict: a unit is being moved or a table is in use; the caller retries.
-    """
-    for store, database in databases(stores):
-        mine = {item.place: item for item in places if item.store == store}
-        with database.transaction("find a person in", dataset.name, read_only=True) as connection:
-            affected = [table for table in _tables(stores, connection, dataset) if table.name in mine]
-        warm = {r.location: r for r in stores.ledger.units(dataset.name) if r.tier is Tier.WARM}
-        for table in affected:
-            if all(begin in {b for b, _ in spared} for begin in mine[table.name].counts):
-                continue
-            if store == "warm" and table.name in warm:
-                _rebuild(stores, dataset, warm[table.name], person, erasure, actor)
-            elif table.schema == "tiering_stage" or (table.is_compressed and table.subject_type.endswith("[]")):
-                _drop(stores, database, dataset, table, mine[table.name], erasure)
-            else:
-                _remove(stores, database, dataset, table, mine[table.name], person, erasure, spared)
 
 
 def refresh_statistics(stores: Stores, person: DataSubject, places: Sequence[str]) -> None:
@@ -147,7 +154,7 @@ def _reset_moves(connection: Connection, dataset: Dataset, begins: Sequence[date
         if begin is not None:
             unit = Unit(dataset.name, begin, unit_of(begin, dataset.unit)[1])
             erasures.require_no_hold(connection, unit)
-            erasures.reset_moves(connection, dataset.name, begin)
+            reset_for_erasure(connection, dataset.name, begin)
     if None in begins:
         erasures.require_no_hold(connection, Unit(dataset.name, EPOCH, EPOCH))
 
@@ -200,7 +207,7 @@ def _drop(
 
 def _mark_reclaimed(ledger: Connection, table: str) -> None:
     for store in ("hot", "warm"):
-        erasures.mark_reclaimed(ledger, store, table)
+        set_reclaimed(ledger, store, table, is_gone=True)
 
 
 def _rebuild(
@@ -251,24 +258,20 @@ def _swap(
     warm, unit = stores.warm_tables, record.unit
     columns = plan_columns(partitions.described_columns(connection, stage))
     old = f"tier_trash.{dataset.name}_{unit.slug}_e{erasure.erasure_id}"
-    _drop_if(connection, warm.take(connection, dataset, record, old))
     if rows == 0:
+        partitions.drop(connection, warm.take(connection, dataset, record, old))
         partitions.drop(connection, stage)
         delete_unit(connection, unit)
         return
-    location = warm.put(connection, dataset, unit, stage)
-    made = UnitRecord(unit, Tier.WARM, location, False, rows, warm.size_bytes(connection, dataset, location))
+    made = swap_warm(stores, connection, dataset, record, UnitRecord(unit, Tier.WARM, stage, False, rows, 0), old)
+    partitions.drop(connection, old)
     if record.is_compressed:
         compressed = warm.compress(connection, dataset, made, unit, columns)
         location, left = warm.swap_compressed(connection, dataset, made, compressed, f"{old}_rows")
-        _drop_if(connection, left)
+        if left:
+            partitions.drop(connection, left)
         made = UnitRecord(unit, Tier.WARM, location, True, rows, warm.size_bytes(connection, dataset, location))
-    stores.ledger.put_unit(connection, made)
-
-
-def _drop_if(connection: Connection, table: str | None) -> None:
-    if table:
-        partitions.drop(connection, table)
+        stores.ledger.put_unit(connection, made)
 
 
 def _where(rows: sql.Composable, condition: sql.Composable) -> sql.Composed:

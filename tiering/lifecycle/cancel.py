@@ -8,42 +8,35 @@ from contextlib import suppress
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.documents import locations, undo
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.tables import undo as tables
-from tiering.model import Dataset, Form, Tier, Transition
-from tiering.stores.ledger import trash
+from tiering.lifecycle.undo_effects import UNDO_EFFECTS
+from tiering.model import Dataset, Tier, Transition
+from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
-from tiering.stores.ledger.units import units
+from tiering.stores.ledger.units import read_unit
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 
 def cancel(work: MoveContext, connection: Connection, reason: str) -> None:
     """End a move whose lease the transaction holds. Its sealed rows are late rows again, and its object is trash."""
-    stores, move, is_documents = work.stores, work.record, work.dataset.form is Form.DOCUMENTS
-    home = next(iter(units(connection, move.unit.dataset, move.unit.begin, fingerprints=False)), None)
+    stores, move, effects = work.stores, work.record, UNDO_EFFECTS[work.dataset.form]
+    home = read_unit(connection, move.unit)
     if move.transition is not Transition.DELETE:
-        (undo if is_documents else tables).cancel(work, connection)
+        effects.cancel(work, connection)
     if move.target.startswith("s3://") and move.target != (home and home.location):
         with suppress(errors.NotFound):
             work.trash(connection, "lake", move.target, stores.objects.stat(stores.key(move.target)).size)
-    trash.mark_undone(connection, [move.move_id], (home or move).unit.generation)
+    takeover.mark_undone(connection, [move.move_id], (home or move).unit.generation)
     work.audit(connection, "cancel", transition=move.transition, reason=reason)
-    if is_documents and home and home.tier is Tier.WARM:  # a merge or a delete changes them before its commit
-        trash.recount_unit(connection, home.unit, locations.warm(stores, work.dataset).count(home.unit))
+    if home and home.tier is Tier.WARM:
+        effects.recount(work, connection, home.unit)
 
 
 def emptied_moves(stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
     """Return the open moves whose sealed table a delete has emptied and trashed, before it could tell the ledger."""
     leaving = [move for move in moves if move.transition is Transition.HOT_TO_WARM]
-    if not leaving or dataset.form is not Form.TABLE or stores.is_one_database:
-        return []
-    by_trash = {partitions.trash_table(move.unit, move.move_id, "hot"): move for move in leaving}
-    with stores.hot.transaction("list trash of", dataset.name, read_only=True) as connection:
-        trashed = partitions.existing(connection, list(by_trash))
-        return [by_trash[table] for table in trashed if not partitions.has_rows(connection, table)]
+    return UNDO_EFFECTS[dataset.form].emptied_moves(stores, dataset, leaving) if leaving else []
 
 
 def cancel_if_abandoned(work: MoveContext) -> None:
@@ -55,6 +48,6 @@ def cancel_if_abandoned(work: MoveContext) -> None:
         suppress(errors.LeaseHeld),
         stores.warm.transaction("cancel", str(work.record), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
-        trash.take_leases(connection, work.unit, [work.record.move_id])
+        takeover.take_leases(connection, work.unit, [work.record.move_id])
         if (record := stores.ledger.move(work.record.move_id)).state in OPEN_STATES:
             cancel(work.at(record), connection, "it was interrupted")

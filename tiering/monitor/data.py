@@ -7,7 +7,6 @@ from datetime import datetime, timedelta
 
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.stores.expiries import kept_units
 from tiering.model.backup import StoreName
 from tiering.model.text import plural
 from tiering.model.trading import (
@@ -19,6 +18,7 @@ from tiering.monitor.hot_tiers import hot_tier_of
 from tiering.monitor.stores.units import quarantine_counts
 from tiering.originals.stores.ledger import followed_until
 from tiering.stores.ledger import catalogue as backup_rows
+from tiering.stores.ledger.expiries import kept_units
 from tiering.stores.ledger.object_checks import list_damaged, list_repaired
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions

@@ -16,20 +16,19 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cancel import cancel
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.documents import rehydrate
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext, retrying
 from tiering.lifecycle.planning.survey import read_grid
-from tiering.model import Dataset, Form, Tier, Unit
+from tiering.lifecycle.read_copies import forget_read_copy
+from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.onboarding import untier_documents, untier_tables
-from tiering.onboarding.stores import ledger
 from tiering.onboarding.untier_effects import UntierEffects
 from tiering.policy.spans import EARLIEST, LATEST, overlaps
-from tiering.stores.ledger import trash
+from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.kept_ranges import kept_ranges, set_kept
 from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
+from tiering.stores.ledger.records import OPEN_STATES, UnitRecord, superseding
 from tiering.stores.ledger.units import audit
 from tiering.stores.ledger.validations import forget_results
 from tiering.stores.opening import Stores
@@ -187,8 +186,7 @@ def _bring_back(
 def _end_move(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str) -> None:
     """Cancel the unit's open move, and let its last committed one retire its source."""
     with stores.warm.transaction("untier", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if move_id := trash.block_moves(connection, unit, "untier"):
-            trash.take_leases(connection, unit, [move_id], "untier")
+        if move_id := takeover.take_unit(connection, unit, "untier"):
             work = MoveContext(stores, dataset, stores.ledger.move(move_id), now, actor)
             cancel(work, connection, "an untier")
             if dataset.form is Form.DOCUMENTS and not stores.ledger.unit(dataset.name, unit.begin):
@@ -204,11 +202,13 @@ def _recall(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: 
     marks.guard_move(stores, "untier", needs, advances=False)
     effects.prepare(stores, dataset)
     with stores.warm.transaction("untier", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        old = ledger.lock_unit(connection, unit)
+        old = takeover.lock_for_untier(connection, unit)
         if old is None or old.tier is Tier.EXPIRED:
             return
         readable.require_readable(stores, old, now)
-        work = MoveContext(stores, dataset, ledger.record_untier(connection, old), now, actor)
+        details = superseding(old)
+        move = takeover.insert_move(connection, old.unit, Transition.UNTIER, State.COMMITTED, old.location, details)
+        work = MoveContext(stores, dataset, move, now, actor)
         with effects.copied(work, connection, old):
             if old.tier is Tier.COLD:
                 lake_file.withdraw(work, connection, old)
@@ -219,9 +219,9 @@ def _recall(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: 
             if (mark := marks.advance(stores, needs)) is None:
                 raise errors.CommitConflict("untier", unit.name, "the stores diverge", "Run `tiering reconcile`.")
             work.advance(connection, work.record.state, details=MoveDetails(mark_number=mark.number))
-        rehydrate.forget(stores, connection, dataset, unit.begin)
+        forget_read_copy(stores, connection, dataset, unit.begin)
         effects.retire(work, connection, old)
-        ledger.end_history(connection, unit)
-        trash.forget_unit(connection, unit)
+        takeover.end_history(connection, unit)
+        takeover.forget_unit(connection, unit)
         forget_results(connection, unit)
         work.audit(connection, "untier", rows=old.row_count, tier=old.tier, location=old.location)

@@ -3,31 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.schema.columns import recorded_fingerprint
 from tiering.lifecycle.tables.detach import follow
 from tiering.lifecycle.tables.seal import sealer_of
 from tiering.lifecycle.tables.stored_rows import same_key
+from tiering.lifecycle.tables.stored_unit import open_stored_unit
 from tiering.lifecycle.tables.undo import in_hot
-from tiering.model import Column, Dataset, State, Tier, Unit
+from tiering.model import Dataset, State, Tier, Unit
 from tiering.onboarding.plan.verify import require_returned
-from tiering.onboarding.stores import ledger
 from tiering.onboarding.untier_effects import UntierEffects
-from tiering.stores.arrow.types import columns_in
+from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
-from tiering.stores.parquet import file as parquet
-from tiering.stores.postgres import copy as pgcopy
-from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute_format, fetch_value, identifier, mapped, names
+from tiering.stores.postgres.connection import execute_format, fetch_value, identifier, names
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.rows import sealed
 from tiering.stores.postgres.sequences import advance_sequences
@@ -76,7 +72,8 @@ class TableUntier(UntierEffects):
         with in_hot(work, connection) as hot:
             partitions.drop(hot, stage)
             partitions.create_like(hot, stage, parent, old.unit, dataset)
-            (_load_cold if old.tier is Tier.COLD else _load_warm)(work, hot, old, stage, columns)
+            with open_stored_unit(stores, dataset, old, columns) as copy:
+                copy.load(hot, stage, partial(require_returned, old.unit, old.row_count))
             if earlier := partitions.find(hot, dataset, parent, old.unit):  # of a killed run; readers prefer its rows
                 partitions.lock(hot, earlier.name, "SHARE")
                 overlay = "DELETE FROM {0} s USING {1} e WHERE {2}; INSERT INTO {0} ({3}) SELECT {3} FROM {1}"
@@ -87,7 +84,7 @@ class TableUntier(UntierEffects):
             yield
             if not stores.is_one_database:  # or a run would take the sealed table for the source of one of those moves
                 with stores.warm.transaction("untier", old.unit.name) as separate:
-                    ledger.end_history(separate, old.unit)
+                    takeover.end_history(separate, old.unit)
             lock_briefly(hot, parent)
             if earlier:
                 partitions.drop(hot, earlier.name)
@@ -107,29 +104,6 @@ class TableUntier(UntierEffects):
         with stores.hot.transaction("inspect", dataset.name) as connection:
             advance_sequences(connection, dataset.hot_table, table)  # they start anew in a table that was created again
         return sealer_of(stores, dataset).unseal(stores, dataset, unit, table).problem
-
-
-def _load_cold(work: MoveContext, hot: Connection, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
-    with lake_file.fetched(work.stores, old) as file:
-        known = columns_in(file, columns)
-        for added in (column for column in columns if column.name not in {one.name for one in known}):
-            value = sql.Literal(added.initial_default)
-            execute_format(hot, "ALTER TABLE {} ALTER {} SET DEFAULT {}", stage, sql.Identifier(added.name), value)
-        pgcopy.write_rows(hot, identifier(stage), known, parquet.read_parquet_batches(file, known))
-        if old.fingerprint is not None:
-            expected, compared = recorded_fingerprint(file, old.fingerprint, known)
-            loaded = pghash.fingerprint(hot, identifier(stage), compared, work.dataset.key, expected.version)
-            require_returned(old.unit, old.row_count, expected, loaded)
-
-
-def _load_warm(work: MoveContext, hot: Connection, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
-    stores, key = work.stores, work.dataset.key
-    with closing(stores.warm.connect(f"untier {old.unit}")) as warm, mapped("untier", str(old.unit)):
-        rows = stores.warm_tables.relation(warm, work.dataset, old, columns)
-        pgcopy.stream_table(warm, rows, hot, identifier(stage), columns)
-        expected = pghash.fingerprint(warm, rows, columns, key)
-        warm.rollback()
-    require_returned(old.unit, old.row_count, expected, pghash.fingerprint(hot, identifier(stage), columns, key))
 
 
 def _count(connection: Connection, table: str) -> int:

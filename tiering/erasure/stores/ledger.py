@@ -13,8 +13,8 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.plan.compliance import ErasureRequest
 from tiering.model import Unit
-from tiering.stores.ledger.units import LEASE_SPACE, audit, held
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, fetch_value
+from tiering.stores.ledger.units import audit, held
+from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value
 
 _SEQUENCE = "pg_get_serial_sequence('tiering.erasure', 'erasure_id')"
 
@@ -191,43 +191,6 @@ def require_no_hold(connection: Connection, unit: Unit) -> None:
     reason = held(connection, unit)
     if reason:
         raise errors.HeldError("erase", unit.name, f"under legal hold: {reason}", "Nothing further was changed.")
-
-
-def reset_moves(connection: Connection, dataset: str, begin: datetime) -> None:
-    """Reset a unit's open moves to copy and validate again, and block them until the caller's transaction ends.
-
-    These moves hold, or are about to publish, a copy that still contains the person's rows.
-
-    Raises:
-        LeaseHeld: a run is working on one of them; the caller waits and retries.
-    """
-    for move_id, owner in fetch(
-        connection,
-        """SELECT move_id, lease_owner FROM tiering.move WHERE dataset = %s AND begin_at = %s
-             AND state IN ('SEALED', 'COPIED', 'VERIFIED', 'QUARANTINED') ORDER BY move_id""",
-        (dataset, begin),
-    ):
-        got = fetch_one(connection, "SELECT pg_try_advisory_xact_lock(%s, %s)", (LEASE_SPACE, move_id))
-        if not got or not got[0]:
-            raise errors.LeaseHeld("erase", f"move {move_id}", f"held by {owner}", "Try again when it has finished.")
-        execute(
-            connection,
-            """UPDATE tiering.move SET lease_epoch = lease_epoch + 1, details = details - 'checked',
-                      state = CASE WHEN state IN ('COPIED', 'VERIFIED') THEN 'SEALED' ELSE state END,
-                      problem = CASE WHEN state = 'QUARANTINED' THEN 'stopped by an erasure: release it' ELSE '' END
-               WHERE move_id = %s""",
-            (move_id,),
-        )
-
-
-def mark_reclaimed(connection: Connection, store: str, location: str) -> None:
-    """Mark a superseded copy as reclaimed, so that the sweep skips it."""
-    execute(
-        connection,
-        """UPDATE tiering.trash SET reclaimed_at = clock_timestamp()
-           WHERE store = %s AND location = %s AND reclaimed_at IS NULL""",
-        (store, location),
-    )
 
 
 def recount_rehydrated(connection: Connection, location: str, removed: int) -> None:

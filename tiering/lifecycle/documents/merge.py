@@ -75,7 +75,7 @@ class DocumentMerge(CheckedTransitionEffects):
             for side in filter(sizes.get, sizes):
                 sources |= record_source(work, connection, side, sizes[side])
             if old.tier is Tier.COLD:
-                rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
+                rehydrate.DocumentReadCopies().forget(work.stores, connection, work.dataset, work.unit.begin)
                 clear_superseded(connection, work.unit)
                 record = lake_file.publish(work, connection, replaces=old)
             else:

@@ -6,7 +6,7 @@ change what readers see, so an undo that is killed can be repeated or left to th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 
 from psycopg2.extensions import connection as Connection
@@ -17,79 +17,146 @@ from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.lake.readable import is_out_of_lake
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan, has_deleted_rows
+from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import Dataset, Tier, Transition, Unit
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, ids
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
-from tiering.stores.ledger.superseded import list_superseded, put_superseded
+from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
+from tiering.stores.ledger.takeover import recount_unit
+from tiering.stores.ledger.trash import take_back
 from tiering.stores.opening import Stores
 
 IDS_AT_ONCE = 1000
 
 
-def is_there(stores: Stores, dataset: Dataset, item: TrashRecord, move: MoveRecord) -> bool:
-    """Return whether a trash item has documents, or its move has not yet taken them from the warm collection."""
-    place = trash.open_trash(stores, dataset, item)
-    if place and (place.count(move.unit) or "@" not in item.location):
-        return True
-    is_export = move.transition is Transition.WARM_TO_COLD
-    return is_export and locations.warm(stores, dataset).count(move.unit) >= move.row_count
+class DocumentUndo:
+    """Undoes and cancels the moves of a collection."""
 
+    def trash_exists(self, stores: Stores, dataset: Dataset, item: TrashRecord, move: MoveRecord) -> bool:
+        """Return whether a trash item has documents, or its move has not yet taken them from the warm collection."""
+        place = trash.open_trash(stores, dataset, item)
+        if place and (place.count(move.unit) or "@" not in item.location):
+            return True
+        is_export = move.transition is Transition.WARM_TO_COLD
+        return is_export and locations.warm(stores, dataset).count(move.unit) >= move.row_count
 
-def cancel(work: MoveContext, connection: Connection) -> None:
-    """Record the trash collection of an open move. The documents that it has copied are still in their source."""
-    place = collections.trash_of(work)
-    if place.documents.exists(place.collection):
-        side = "hot" if work.record.transition is Transition.EXPIRE else "warm"
-        work.trash(connection, "documents", trash.trash_location(place, side))
+    def cancel(self, work: MoveContext, connection: Connection) -> None:
+        """Record the trash collection of an open move. The documents that it has copied are still in their source."""
+        place = collections.trash_of(work)
+        if place.documents.exists(place.collection):
+            side = "hot" if work.record.transition is Transition.EXPIRE else "warm"
+            work.trash(connection, "documents", trash.trash_location(place, side))
 
+    def require_complete(self, work: MoveContext, plan: UndoPlan) -> None:
+        """Raise CorruptCopy if the trash has fewer documents than the lake object that it is to replace."""
+        if plan.copy and plan.move.transition is Transition.WARM_TO_COLD:
+            place = trash.open_trash(work.stores, work.dataset, plan.copy)
+            kept = collections.warm_of(work).ids(work.unit) | (place.ids(work.unit) if place else set())
+            with work.stores.warm.transaction("list superseded of", work.unit.name, read_only=True) as connection:
+                kept |= _superseded(work, connection)
+            if (lacking := plan.present.row_count - len(kept)) > 0:
+                cause = f"its trash lacks {plural(lacking, 'document')}"
+                raise errors.CorruptCopy("undo", work.unit.name, cause, "Nothing was changed; the unit stays cold.")
 
-def give_back(work: MoveContext, connection: Connection, way: UndoPlan) -> int:
-    """Copy the trashed late documents to the collection that they came from, and return how many there are.
+    def give_back(self, work: MoveContext, connection: Connection, plan: UndoPlan) -> int:
+        """Copy the trashed late documents to the collection that they came from, and return how many there are.
 
-    Documents of a warm unit may have been updated in place since, so their present version is the one that returns.
-    Those that have been superseded in another unit, or deleted, stay in the trash.
-    """
-    hot, warm, late = collections.hot_of(work), collections.warm_of(work), _late_ids(work, way)
-    is_updatable = way.present.tier is Tier.WARM and not way.is_missing
-    gone = _superseded(work, connection) | _deleted_since(work, way, late)
-    if is_updatable:
-        _insert(hot, _merged(work, late) if way.tier is Tier.WARM else warm.read(work.unit))
-    for item in way.late:
-        if way.is_missing and way.tier is Tier.HOT and item == way.late[-1]:  # newer than what left the hot tier
-            _insert(hot, warm.read(work.unit))
-        batches = (collections.unseen(batch, gone) for batch in _read(work, item))
+        Documents of a warm unit may have been updated in place since, so their present version is the one that returns.
+        Those that have been superseded in another unit, or deleted, stay in the trash.
+        """
+        hot, warm, late = collections.hot_of(work), collections.warm_of(work), _late_ids(work, plan)
+        is_updatable = plan.present.tier is Tier.WARM and not plan.is_missing
+        gone = _superseded(work, connection) | _deleted_since(work, plan, late)
         if is_updatable:
-            batches = (collections.unseen(b, {*ids(warm.documents.find(warm.collection, ids(b)))}) for b in batches)
-        _insert(hot if item.location.startswith("hot:") else warm, batches)
-    return len(late - gone)
+            _insert(hot, _merged(work, late) if plan.tier is Tier.WARM else warm.read(work.unit))
+        for item in plan.late:
+            if plan.is_missing and plan.tier is Tier.HOT and item == plan.late[-1]:  # newer than what left the hot tier
+                _insert(hot, warm.read(work.unit))
+            batches = (collections.unseen(batch, gone) for batch in _read(work, item))
+            if is_updatable:
+                batches = (collections.unseen(b, {*ids(warm.documents.find(warm.collection, ids(b)))}) for b in batches)
+            _insert(hot if item.location.startswith("hot:") else warm, batches)
+        return len(late - gone)
+
+    def retire(self, work: MoveContext, connection: Connection, plan: UndoPlan) -> None:
+        """Record the warm documents of a unit that leaves the warm tier as trash, as an expiry does."""
+        if plan.tier in (Tier.HOT, Tier.EXPIRED):
+            location = trash.trash_location(collections.warm_of(work), "warm", work.unit)
+            work.trash(connection, "documents", location, plan.present.size_bytes)
+
+    def reinstate(self, work: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
+        """Copy the unit's trashed documents to the warm collection, except those that have moved to another unit."""
+        warm = collections.warm_of(work)
+        moved = _superseded(work, connection)
+        if plan.present.tier is Tier.WARM and not plan.is_missing:  # the merged documents are hot again
+            late = _late_ids(work, plan)
+            moved |= _deleted_since(work, plan, late)
+            for batch in _merged(work, late):
+                warm.documents.remove_unchanged(warm.collection, batch, warm.time_field)
+        for item in filter(None, (plan.copy, plan.replaced)):
+            if item.location != trash.trash_location(warm, "warm", unit):  # expired documents never left the collection
+                _insert(warm, (collections.unseen(batch, moved) for batch in _read(work, item)))
+        count = warm.count(unit)
+        return UnitRecord(
+            unit, Tier.WARM, warm.collection, False, count, warm.documents.size_bytes(warm.collection, count)
+        )
+
+    def finish(
+        self,
+        work: MoveContext,
+        connection: Connection,
+        plan: UndoPlan,
+        cold: UnitRecord | None,
+        items: Sequence[TrashRecord],
+    ) -> None:
+        """Record which documents of the returned copy stay hidden."""
+        if cold and plan.move.transition is Transition.MERGE and not is_out_of_lake(cold):
+            record_moved(work, connection, plan, cold)
+        if cold:  # what is superseded in the present file is also superseded in an older one
+            record_deleted(work, connection, plan, items)
+        else:
+            clear_superseded(connection, work.unit)
+        if plan.tier in (Tier.WARM, Tier.COLD):  # its range of the warm collection is visible again
+            take_back(connection, [item for item in items if item.location.startswith("warm:warm_")])
+
+    def recount(self, work: MoveContext, connection: Connection, unit: Unit) -> None:
+        """Count the warm documents, which a merge or a delete changes before its commit."""
+        recount_unit(connection, unit, locations.warm(work.stores, work.dataset).count(unit))
+
+    def prepare(self, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
+        """Do nothing: the policy declares a collection's columns."""
+
+    def emptied_moves(self, stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
+        """Return none: documents are not sealed in a place of their own."""
+        return []
 
 
 def _superseded(work: MoveContext, connection: Connection) -> set[bytes]:
     return {entry.key for entry in list_superseded(connection, work.dataset.name, work.unit.begin)}
 
 
-def _deleted_since(work: MoveContext, way: UndoPlan, keys: Set[bytes]) -> set[bytes]:
+def _deleted_since(work: MoveContext, plan: UndoPlan, keys: Set[bytes]) -> set[bytes]:
     """Return those `_id`s of a warm unit that a later delete has in its trash.
 
     The unit's moves need not show that delete: it may have been killed, or have found the document in another unit.
     """
-    if way.present.tier is not Tier.WARM or way.is_missing:
+    if plan.present.tier is not Tier.WARM or plan.is_missing:
         return set()
-    ledger, wanted, found = work.stores.ledger, list(keys), set()
+    ledger, wanted, deleted_ids = work.stores.ledger, list(keys), set()
     items = [
-        i for i in ledger.trash(work.dataset.name) if has_deleted_rows(i.location) and i.move_id > way.move.move_id
+        i for i in ledger.trash(work.dataset.name) if has_deleted_rows(i.location) and i.move_id > plan.move.move_id
     ]
     moves = ledger.moves_of([item.move_id for item in items])
     by_delete = {m.details.delete_number: i for i, m in zip(items, moves, strict=True) if not m.details.is_given_back}
     for place in filter(None, (trash.open_trash(work.stores, work.dataset, item) for item in by_delete.values())):
         for start in range(0, len(wanted), IDS_AT_ONCE):
-            found.update(ids(place.documents.find(place.collection, wanted[start : start + IDS_AT_ONCE])))
-    return found
+            deleted_ids.update(ids(place.documents.find(place.collection, wanted[start : start + IDS_AT_ONCE])))
+    return deleted_ids
 
 
-def _late_ids(work: MoveContext, way: UndoPlan) -> set[bytes]:
-    return {key for item in way.late for batch in _read(work, item) for key in ids(batch)}
+def _late_ids(work: MoveContext, plan: UndoPlan) -> set[bytes]:
+    return {key for item in plan.late for batch in _read(work, item) for key in ids(batch)}
 
 
 def _merged(work: MoveContext, late: Set[bytes]) -> Iterator[RawBatch]:
@@ -97,59 +164,24 @@ def _merged(work: MoveContext, late: Set[bytes]) -> Iterator[RawBatch]:
     return (collections.unseen(batch, {*ids(batch)} - late) for batch in collections.warm_of(work).read(work.unit))
 
 
-def retire(work: MoveContext, connection: Connection, way: UndoPlan) -> None:
-    """Record the warm documents of a unit that leaves the warm tier as trash, as an expiry does."""
-    if way.tier in (Tier.HOT, Tier.EXPIRED):
-        location = trash.trash_location(collections.warm_of(work), "warm", work.unit)
-        work.trash(connection, "documents", location, way.present.size_bytes)
-
-
-def reinstate(work: MoveContext, connection: Connection, way: UndoPlan, unit: Unit) -> UnitRecord:
-    """Copy the unit's trashed documents to the warm collection, except those that have moved to another unit."""
-    warm = collections.warm_of(work)
-    moved = _superseded(work, connection)
-    if way.present.tier is Tier.WARM and not way.is_missing:  # the merged documents are in the hot collection again
-        late = _late_ids(work, way)
-        moved |= _deleted_since(work, way, late)
-        for batch in _merged(work, late):
-            warm.documents.remove_unchanged(warm.collection, batch, warm.time_field)
-    for item in filter(None, (way.copy, way.replaced)):
-        if item.location != trash.trash_location(warm, "warm", unit):  # expired documents never left the collection
-            _insert(warm, (collections.unseen(batch, moved) for batch in _read(work, item)))
-    count = warm.count(unit)
-    return UnitRecord(unit, Tier.WARM, warm.collection, False, count, warm.documents.size_bytes(warm.collection, count))
-
-
-def require_complete(work: MoveContext, way: UndoPlan) -> None:
-    """Raise CorruptCopy if the trash has fewer documents than the lake object that it is to replace."""
-    if way.copy and way.move.transition is Transition.WARM_TO_COLD:
-        place = trash.open_trash(work.stores, work.dataset, way.copy)
-        kept = collections.warm_of(work).ids(work.unit) | (place.ids(work.unit) if place else set())
-        with work.stores.warm.transaction("list superseded of", work.unit.name, read_only=True) as connection:
-            kept |= _superseded(work, connection)
-        if (lacking := way.present.row_count - len(kept)) > 0:
-            cause = f"its trash lacks {plural(lacking, 'document')}"
-            raise errors.CorruptCopy("undo", work.unit.name, cause, "Nothing was changed; the unit stays cold.")
-
-
-def record_moved(work: MoveContext, connection: Connection, way: UndoPlan, record: UnitRecord) -> None:
+def record_moved(work: MoveContext, connection: Connection, plan: UndoPlan, record: UnitRecord) -> None:
     """Record the documents of a returned file that the undone merge left out, or that now belong to another unit.
 
     The former may have been deleted since, so that only the present file shows them, if it can be read.
     """
     kept: set[bytes] | None = None
-    if way.present.tier is Tier.COLD and not way.is_missing and not is_out_of_lake(way.present):
+    if plan.present.tier is Tier.COLD and not plan.is_missing and not is_out_of_lake(plan.present):
         with suppress(errors.NotFound, errors.CorruptCopy):
-            batches = collections.file_batches(work.stores, work.dataset, way.present)
+            batches = collections.file_batches(work.stores, work.dataset, plan.present)
             kept = {key for batch in batches for key in ids(batch)}
     for batch in collections.file_batches(work.stores, work.dataset, record):
         left_out = set() if kept is None else {*ids(batch)} - kept
         put_superseded(connection, record.unit, left_out.union(collections.moved_away(work, batch)))
 
 
-def record_deleted(work: MoveContext, connection: Connection, way: UndoPlan, items: Iterable[TrashRecord]) -> None:
+def record_deleted(work: MoveContext, connection: Connection, plan: UndoPlan, items: Iterable[TrashRecord]) -> None:
     """Hide the documents of a returned file that were deleted since. It returns if the file without them is lost."""
-    deletes = {move.move_id for move in way.moves if not move.details.is_given_back}
+    deletes = {move.move_id for move in plan.moves if not move.details.is_given_back}
     for item in items:
         if item.move_id in deletes and has_deleted_rows(item.location):
             put_superseded(connection, work.unit, (key for batch in _read(work, item) for key in ids(batch)))

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import hashlib
 import tempfile
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import IO, Any
 
 import pyarrow as pa
@@ -52,6 +53,39 @@ def lake_key(unit: Unit, length: Span, sha256: str) -> str:
     return f"lake/{unit.dataset}/{path}/{unit.slug}-g{unit.generation}-{sha256[:16]}.parquet"
 
 
+@dataclass(frozen=True, slots=True)
+class LocalLakeFile:
+    """A lake file that is written, but not yet uploaded."""
+
+    stores: Stores
+    content: IO[bytes]
+    receipt: parquet.ParquetReceipt
+
+    def upload(self, unit: Unit, key: str, locked_until: datetime | None = None) -> UnitRecord:
+        """Upload the file under a key that contains its hash, and describe it as a copy of the unit."""
+        size, sha256 = self.receipt.size_bytes, self.receipt.sha256
+        self.content.seek(0)
+        with suppress(errors.AlreadyExists):  # an earlier attempt uploaded the same content
+            self.stores.objects.put_new(key, self.content, size, sha256, locked_until=locked_until)
+        location = self.stores.location(key)
+        return UnitRecord(unit, Tier.COLD, location, False, self.receipt.row_count, size, sha256=sha256)
+
+
+@contextmanager
+def write_lake_file(
+    stores: Stores,
+    dataset: Dataset,
+    batches: Iterable[pa.RecordBatch],
+    columns: Sequence[Column],
+    footer: Mapping[str, str] | None = None,
+) -> Iterator[LocalLakeFile]:
+    """Write batches in the dataset's order to an unlinked file, which the kernel frees even after a kill."""
+    with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
+        order = dataset.sort or dataset.key
+        receipt = parquet.write_parquet(batches, columns, order, file, scratch=stores.scratch_dir, footer=footer)
+        yield LocalLakeFile(stores, file, receipt)
+
+
 def warm_relation(work: MoveContext, columns: tuple[Column, ...]) -> sql.Composable:
     """Return the SQL relation that yields the unit's warm rows, whether or not they are compressed."""
     unit = work.home(Tier.WARM)
@@ -89,19 +123,13 @@ def write_batches(
     stores, dataset, unit = work.stores, work.dataset, work.unit
     described = tuple((column.field_id, column.name, column.pg_type) for column in columns)
     about = LakeFileDescription(unit, work.record.move_id, described, work.stores.ownership.installation_id())
-    # An unlinked file, which the kernel frees even if this process is killed.
-    with tempfile.TemporaryFile(dir=stores.scratch_dir) as file, ThreadPoolExecutor(1) as beside:
+    with ThreadPoolExecutor(1) as beside:
         table = beside.submit(ensure_table, stores, dataset, columns, [unit])
-        order = dataset.sort or dataset.key
-        written = parquet.write_parquet(batches, columns, order, file, scratch=stores.scratch_dir, footer=about.footer)
-        table.result()
-        key = lake_key(unit, dataset.unit, written.sha256)
-        location = stores.location(key)
-        work = work.at(work.advance_and_commit(State.SEALED, target=location))
-        file.seek(0)
-        # If the key exists, an earlier attempt uploaded the same content. The verify step reads it back.
-        with suppress(errors.AlreadyExists):
-            _put(work, key, file, written)
+        with write_lake_file(stores, dataset, batches, columns, about.footer) as file:
+            table.result()
+            key = lake_key(unit, dataset.unit, file.receipt.sha256)
+            work = work.at(work.advance_and_commit(State.SEALED, target=stores.location(key)))
+            written = file.upload(unit, key, _object_lock_end(work))
     of_object = MoveDetails(object_key=key, sha256=written.sha256, field_id_max=max(c.field_id for c in columns))
     return work.advance_and_commit(
         state, row_count=written.row_count, bytes_after=written.size_bytes, details=of_object | details()
@@ -119,13 +147,12 @@ def ensure_table(stores: Stores, dataset: Dataset, columns: tuple[Column, ...], 
     stores.lake.ensure_table(dataset.name, columns, length, dataset.time_column)
 
 
-def _put(work: MoveContext, key: str, file: IO[bytes], written: parquet.ParquetReceipt) -> None:
-    """Upload the file. For a dataset with `lock`, put it under object lock until its retention ends."""
+def _object_lock_end(work: MoveContext) -> datetime | None:
+    """Return until when the unit's object is locked: for a dataset with `lock`, until its retention ends."""
     objects, retention = work.stores.objects, work.dataset.policy.retention
     until = due(work.unit.end, retention) if work.dataset.lock and retention else None
     if until is None or until <= work.now:
-        objects.put_new(key, file, written.size_bytes, written.sha256)
-        return
+        return None
     if not objects.is_lockable():
         raise errors.PermanentError(
             "copy",
@@ -133,7 +160,7 @@ def _put(work: MoveContext, key: str, file: IO[bytes], written: parquet.ParquetR
             f"dataset {work.dataset.name} requires object lock, but bucket {work.stores.lake_bucket} does not have it",
             "Run `tiering install --enable-object-lock`, which cannot be undone; or remove `lock` from the policy.",
         )
-    objects.put_new(key, file, written.size_bytes, written.sha256, locked_until=until)
+    return until
 
 
 def read_rows(
@@ -207,16 +234,22 @@ def publish(work: MoveContext, connection: Connection, replaces: UnitRecord | No
     Raises:
         CommitConflict: another commit updated the Iceberg pointer first; the caller retries the transaction.
     """
-    stores, name, record = work.stores, work.dataset.name, work.record
-    file = LakeFile(record.target, record.bytes_after, record.row_count)
-    # A deep-archived file is not in the table.
-    gone = [replaces.location] if replaces and replaces.storage_class is not StorageClass.DEEP_ARCHIVE else []
-    change_files(connection, stores.lake, name, add=[file], remove=gone)
-    fingerprint = fingerprint_from_json(record.details.fingerprint)
-    stores.ledger.put_unit(connection, replace(written_unit(work), fingerprint=fingerprint))
+    written = replace(written_unit(work), fingerprint=fingerprint_from_json(work.record.details.fingerprint))
+    swap_cold(work.stores, connection, work.dataset, [replaces] if replaces else [], [written])
     if replaces is not None:
         work.trash(connection, "lake", replaces.location, replaces.size_bytes)
     return work.advance(connection, State.COMMITTED)
+
+
+def swap_cold(
+    stores: Stores, connection: Connection, dataset: Dataset, old: Sequence[UnitRecord], new: Sequence[UnitRecord]
+) -> None:
+    """Replace objects in the Iceberg table, which lacks those in deep archive, and record the new ones as units."""
+    added = [LakeFile(record.location, record.size_bytes, record.row_count) for record in new]
+    removed = [record.location for record in old if record.storage_class is not StorageClass.DEEP_ARCHIVE]
+    change_files(connection, stores.lake, dataset.name, add=added, remove=removed)
+    for record in new:
+        stores.ledger.put_unit(connection, record)
 
 
 def withdraw(work: MoveContext, connection: Connection, old: UnitRecord) -> None:

@@ -10,9 +10,7 @@ A file that is older than a column with a default is compacted even alone, which
 from __future__ import annotations
 
 import logging
-import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 
@@ -22,7 +20,7 @@ from tiering import errors
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.collections import fingerprint_file, raw_of, sum_of
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.lake.lake_file import ensure_table, fetched
+from tiering.lifecycle.lake.lake_file import ensure_table, fetched, write_lake_file
 from tiering.lifecycle.move_context import compared_columns, require_equal
 from tiering.lifecycle.plan.compact import (
     SMALL_BYTES,
@@ -142,17 +140,11 @@ def _compact_group(
     ensure_table(stores, dataset, columns)
     records = [known[part.location] for part in group.parts if part.location in known]
     prints: list[Fingerprint] = []
-    with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
-        rows = _rows(stores, dataset, records, columns, prints)
-        order = dataset.sort or dataset.key
-        written = parquet.write_parquet(rows, columns, order, file, scratch=stores.scratch_dir)
-        key = compacted_key(group, written.sha256)
-        file.seek(0)
-        with suppress(errors.AlreadyExists):  # the key contains the content hash: an earlier attempt uploaded it
-            stores.objects.put_new(key, file, written.size_bytes, written.sha256)
+    with write_lake_file(stores, dataset, _rows(stores, dataset, records, columns, prints), columns) as file:
+        written = file.upload(Unit(dataset.name, group.begin, group.end), compacted_key(group, file.receipt.sha256))
     made = CompactedFile(
         dataset.name,
-        stores.location(key),
+        written.location,
         group.begin,
         group.end,
         written.row_count,
@@ -160,7 +152,9 @@ def _compact_group(
         written.sha256,
         tuple(part.location for part in group.parts),
     )
-    require_equal(str(group), sum_of(prints), _read_back(stores, dataset, made, columns))
+    with fetched(stores, written) as uploaded:
+        batches, compared = parquet.read_parquet_batches(uploaded, columns), compared_columns(dataset, columns)
+        require_equal(str(group), sum_of(prints), fingerprint_file(dataset, batches, compared))
     _publish(stores, dataset, group, made, actor)
     log.info("compacted files=%d rows=%d bytes=%d to=%s", len(records), made.row_count, made.size_bytes, made.location)
     return replace(_describe(dataset, group), bytes_after=made.size_bytes, location=made.location)
@@ -190,15 +184,6 @@ def _rows(
                 yield from (typed(raw_of(batch.column(RAW_COLUMN)), dataset)[0] for batch in batches)
             else:
                 yield from with_defaults(batches, defaults)
-
-
-def _read_back(stores: Stores, dataset: Dataset, made: CompactedFile, columns: tuple[Column, ...]) -> Fingerprint:
-    unit = Unit(made.dataset, made.begin, made.end)
-    record = UnitRecord(unit, Tier.COLD, made.location, False, made.row_count, made.size_bytes, sha256=made.sha256)
-    with fetched(stores, record) as file:
-        return fingerprint_file(
-            dataset, parquet.read_parquet_batches(file, columns), compared_columns(dataset, columns)
-        )
 
 
 def _publish(stores: Stores, dataset: Dataset, group: CompactionGroup, made: CompactedFile, actor: str) -> None:

@@ -12,33 +12,22 @@ import logging
 from dataclasses import dataclass
 from datetime import datetime
 
-from psycopg2.extensions import connection as Connection
-
 from tiering import errors
-from tiering.lifecycle.documents import rehydrate as document_copies
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.lake.lake_file import fetched
-from tiering.lifecycle.move_context import require_equal, retrying
+from tiering.lifecycle.move_context import retrying
 from tiering.lifecycle.plan.rehydrate import RehydrationAction, RequestedUnit, plan_rehydration
 from tiering.lifecycle.planning.survey import survey
-from tiering.lifecycle.schema.columns import record_layout, recorded_fingerprint
-from tiering.model import Dataset, Form, Span, Tier, Unit
+from tiering.lifecycle.read_copies import READ_COPIES, forget_read_copy
+from tiering.model import Dataset, Span, Tier, Unit
 from tiering.policy.spans import add
-from tiering.stores.arrow.types import columns_in
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.units import audit, units
+from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
-from tiering.stores.parquet import file as parquet
-from tiering.stores.postgres import copy as pgcopy
-from tiering.stores.postgres import fingerprint as pghash
-from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.warm.rehydrate import (
     CopyRecord,
     extend_copy,
-    forget_copy,
     list_copies,
-    lock_copies,
     lock_copy,
     put_copy,
 )
@@ -74,7 +63,7 @@ def preview(stores: Stores, dataset: Dataset, begin: datetime, end: datetime) ->
     Raises:
         PermanentError: the range is empty, or this is a files dataset.
     """
-    if dataset.form is Form.FILES:
+    if dataset.form not in READ_COPIES:
         hint = "Its objects are read in place. Restore archived ones with `tiering objects restore`."
         raise errors.PermanentError("rehydrate", dataset.name, f"a dataset of {dataset.form}", hint)
     residences, _ = survey(stores, dataset)
@@ -118,7 +107,7 @@ def _rehydrate_unit(
         raise errors.CommitConflict("rehydrate", f"{dataset.name} {begin}", "the unit moved meanwhile", "Run it again.")
     with stores.warm.transaction("rehydrate", str(record.unit)) as connection:
         lock_copy(connection, dataset.name, begin)
-        is_there = dataset.form is Form.TABLE or document_copies.has_copy(stores, record.unit)
+        is_there = READ_COPIES[dataset.form].has_copy(stores, record.unit)
         kept = extend_copy(connection, record.unit, until) if is_there else None
         if kept is not None:
             return RehydrationResult(record.unit, "extended", row_count=record.row_count, until=kept)
@@ -136,60 +125,13 @@ def _rehydrate_unit(
 def _copy(
     stores: Stores, dataset: Dataset, record: UnitRecord, now: datetime, until: datetime, actor: str
 ) -> CopyRecord:
-    """Create one unit's read copy in one transaction."""
-    unit, name = record.unit, dataset.name
-    if dataset.form is Form.DOCUMENTS:
-        with stores.warm.transaction("rehydrate", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            lock_copies(connection, name, shared=True)
-            lock_copy(connection, name, unit.begin)
-            if document_copies.has_copy(stores, unit):
-                _require_unchanged(connection, record)
-            # Drop the copy of an older generation, or the record of one that was dropped manually.
-            document_copies.forget(stores, connection, dataset, unit.begin)
-            _require_unchanged(connection, record)
-            copy = document_copies.make(stores, dataset, record, connection, now, until)
-            _record(connection, copy, actor)
-        return copy
-    columns = record_layout(stores, dataset, actor).stored
-    with (
-        fetched(stores, record) as file,
-        stores.warm.transaction("rehydrate", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
-    ):
-        # Invisible until the commit. Two concurrent runs each build a table; the second then finds the first's copy.
-        table = partitions.stage_table(unit, f"copy{connection.info.backend_pid}")
-        partitions.create_like(connection, table, partitions.warm_parent(name), unit, dataset)
-        known = columns_in(file, columns)
-        pgcopy.write_rows(connection, identifier(table), known, parquet.read_parquet_batches(file, known))
-        if record.fingerprint is not None:
-            expected, compared = recorded_fingerprint(file, record.fingerprint, known)
-            actual = pghash.fingerprint(connection, identifier(table), compared, dataset.key, expected.version)
-            require_equal(f"{unit} (read copy)", expected, actual)
-        lock_copy(connection, name, unit.begin)
-        _require_unchanged(connection, record)
-        forget_copy(connection, stores.warm_tables, dataset, unit.begin)
-        location = stores.warm_tables.put(connection, dataset, unit, table)
-        size = stores.warm_tables.size_bytes(connection, dataset, location)
-        copy = CopyRecord(unit, location, record.row_count, size, now, until)
-        _record(connection, copy, actor)
-    return copy
-
-
-def _record(connection: Connection, copy: CopyRecord, actor: str) -> None:
-    unit = copy.unit
-    put_copy(connection, copy)
-    details = {"generation": unit.generation, "until": copy.until}
-    audit(connection, actor, "rehydrate", unit.dataset, unit.begin, details)
-
-
-def _require_unchanged(connection: Connection, record: UnitRecord) -> None:
-    """Raise CommitConflict if the unit has changed, or another run has created its copy meanwhile.
-
-    The caller holds the copy's lock, which a move that changes the unit also takes first.
-    """
+    """Create and record one unit's read copy in one transaction."""
     unit = record.unit
-    is_made = any(copy.unit == unit for copy in list_copies(connection, unit.dataset, unit.begin))
-    if is_made or units(connection, unit.dataset, unit.begin) != [record]:
-        raise errors.CommitConflict("rehydrate", str(unit), "the unit changed meanwhile", "Run it again.")
+    with READ_COPIES[dataset.form].create(stores, dataset, record, actor) as (connection, location, size):
+        copy = CopyRecord(unit, location, record.row_count, size, now, until)
+        put_copy(connection, copy)
+        audit(connection, actor, "rehydrate", unit.dataset, unit.begin, {"generation": unit.generation, "until": until})
+    return copy
 
 
 def expire(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[CopyRecord]:
@@ -209,9 +151,8 @@ def expire(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) 
                     gone.append(copy)
             except errors.TransientError as exc:
                 problem = problem or exc
-        # A dataset that has never moved has no leftovers, and MongoDB may not even be running.
-        if dataset.form is Form.DOCUMENTS and dataset.is_tiered and stores.ledger.knows(dataset.name):
-            document_copies.sweep_leftovers(stores, dataset, dry_run=dry_run)
+        if dataset.form in READ_COPIES:
+            READ_COPIES[dataset.form].sweep_leftovers(stores, dataset, dry_run=dry_run)
     if problem:
         raise problem
     return gone
@@ -222,6 +163,6 @@ def _expire(stores: Stores, dataset: Dataset, copy: CopyRecord, now: datetime, a
         lock_copy(connection, dataset.name, copy.unit.begin)
         if not any(current.until <= now for current in list_copies(connection, dataset.name, copy.unit.begin)):
             return False  # extended or dropped since it was listed
-        document_copies.forget(stores, connection, dataset, copy.unit.begin)
+        forget_read_copy(stores, connection, dataset, copy.unit.begin)
         audit(connection, actor, "drop-copy", dataset.name, copy.unit.begin, {"location": copy.location})
         return True

@@ -9,14 +9,16 @@ from abc import abstractmethod
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.documents import collections, rehydrate
+from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.effects import TransitionEffects
+from tiering.lifecycle.lake.lake_file import withdraw
 from tiering.lifecycle.move_context import MoveContext, require_no_hold
+from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.lifecycle.tables import hot_to_warm, merge
-from tiering.model import State, StorageClass, Tier
-from tiering.stores.lake.commit import change_files, lock_publisher
+from tiering.model import State, Tier
+from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding
 from tiering.stores.ledger.superseded import clear_superseded
@@ -49,7 +51,7 @@ class UnitExpiry(TransitionEffects):
             require_no_hold(work, connection)
             unit = work.home()
             if unit.tier is Tier.COLD:
-                rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
+                forget_read_copy(work.stores, connection, work.dataset, work.unit.begin)
             details = superseding(unit) | self._retire_copies(work, connection, unit)
             last = UnitRecord(work.unit, Tier.EXPIRED, "", False, 0, 0, unit.fingerprint, unit.sha256)
             work.stores.ledger.put_unit(connection, last)
@@ -121,11 +123,8 @@ class DocumentExpiry(UnitExpiry):
 
 def _retire_object(work: MoveContext, connection: Connection, unit: UnitRecord) -> None:
     """Remove a cold unit's file from the Iceberg table and trash its object."""
-    name = work.dataset.name
-    lock_publisher(connection, name)
-    if unit.storage_class is not StorageClass.DEEP_ARCHIVE:  # such a file was removed when it was archived
-        change_files(connection, work.stores.lake, name, remove=[unit.location])
-    work.trash(connection, "lake", unit.location, unit.size_bytes)
+    lock_publisher(connection, work.dataset.name)
+    withdraw(work, connection, unit)
 
 
 def _retire_late_rows(work: MoveContext, connection: Connection) -> None:

@@ -11,10 +11,10 @@ from datetime import datetime
 from tiering import errors
 from tiering.lifecycle.plan.past_retention import PastRetention, count_past_retention, units_past_retention
 from tiering.lifecycle.planning.survey import survey, surveyor_of
-from tiering.lifecycle.stores import expiries
 from tiering.model import Dataset, Residence
 from tiering.policy.classes import deployment_name
 from tiering.settings import load_prefect_server
+from tiering.stores.ledger import expiries
 from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)

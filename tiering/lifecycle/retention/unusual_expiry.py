@@ -22,10 +22,11 @@ from tiering.lifecycle.plan.expiry import (
 )
 from tiering.lifecycle.plan.past_retention import count_overdue_arrivals
 from tiering.lifecycle.planning.survey import dataset_named, survey
-from tiering.lifecycle.stores import expiries
+from tiering.lifecycle.stores import retentions
 from tiering.model import Dataset, Move, Plan, Tier, Transition
 from tiering.model.text import plural
 from tiering.policy.spans import subtract
+from tiering.stores.ledger import expiries
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import UNUSUAL_KEEP
 from tiering.stores.ledger.trash import server_time
@@ -40,10 +41,10 @@ def note_retention(stores: Stores, dataset: Dataset) -> None:
 
 
 def _followed(connection: Connection, dataset: Dataset, server_now: datetime) -> RecordedRetention:
-    before = expiries.read_retention(connection, dataset.name)
+    before = retentions.read_retention(connection, dataset.name)
     known = follow(before, dataset.policy.retention, server_now - UNUSUAL_KEEP)
     if known != before:
-        expiries.put_retention(connection, dataset.name, known)
+        retentions.put_retention(connection, dataset.name, known)
     return known
 
 
@@ -65,7 +66,7 @@ def review(stores: Stores, plan: Plan) -> None:
         if known.usual != current and any(due_until is None or move.unit.end > due_until for move in moves):
             why = f"its retention was shortened from {known.usual or 'unlimited'} to {current}"
             if known.shorter != current:
-                expiries.put_retention(connection, dataset.name, RecordedRetention(known.usual, current, server_now))
+                retentions.put_retention(connection, dataset.name, RecordedRetention(known.usual, current, server_now))
         until = server_now + UNUSUAL_KEEP
         expiries.note_open(connection, dataset.name, MoveDetails(expired_at=at))
         if why:
@@ -101,7 +102,8 @@ def _large_share(
 ) -> tuple[datetime, str]:
     """Return since when the expiries, including these, have taken an unusual share, and say so; or `at` and ""."""
     whole = {move.unit.begin: move.row_count for move in moves}
-    earlier = [one for one in expiries.recent(connection, dataset.name, at - 2 * UNUSUAL_KEEP) if one.at <= at]
+    runs = [ExpiryRun(*row) for row in expiries.recent(connection, dataset.name, at - 2 * UNUSUAL_KEEP)]
+    earlier = [run for run in runs if run.at <= at]
     taken = next(excesses([*earlier, ExpiryRun(at, len(whole), sum(whole.values()))], dataset.unit, UNUSUAL_KEEP), None)
     if taken is None:
         return at, ""
@@ -130,7 +132,7 @@ def warning(stores: Stores, move_ids: Sequence[int]) -> str:
 def accept(stores: Stores, dataset: Dataset, actor: str) -> int:
     """Confirm the dataset's expiries and retention, so that the undo window alone applies. Return how many units."""
     with stores.warm.transaction("accept the expiry of", dataset.name) as connection:
-        expiries.put_retention(connection, dataset.name, RecordedRetention(dataset.policy.retention))
+        retentions.put_retention(connection, dataset.name, RecordedRetention(dataset.policy.retention))
         count = expiries.accept(connection, dataset.name)
         details = {"units": count, "retention": dataset.policy.retention}
         audit(connection, actor, "accept-expiry", dataset.name, None, details)

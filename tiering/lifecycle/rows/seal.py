@@ -19,7 +19,7 @@ from tiering.lifecycle.rows.batches import BatchConnection, open_batches
 from tiering.lifecycle.schema.table_layout import require_movable
 from tiering.model import State
 from tiering.stores.ledger.records import MoveRecord
-from tiering.stores.ledger.trash import mark_undone
+from tiering.stores.ledger.takeover import mark_undone
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows import catalog, sealed, transfer

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tiering.model import Column, Dataset, Unit
-from tiering.stores.ledger.trash import block_moves
+from tiering.stores.ledger.takeover import block_moves
 from tiering.stores.ledger.units import units
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, partitions

@@ -19,7 +19,7 @@ from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.document_time import time_field
 from tiering.policy.spans import subtract, unit_of
-from tiering.stores.ledger import trash
+from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.objects import forget_objects, list_objects
 from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, TrashRecord, UnitRecord
 from tiering.stores.ledger.units import units
@@ -146,7 +146,7 @@ def _drop_hidden(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[Swe
     with run.claim([item]) as (connection, free):
         if not free:
             return []
-        open_move = trash.block_moves(connection, Unit(dataset.name, *span), "sweep")
+        open_move = takeover.block_moves(connection, Unit(dataset.name, *span), "sweep")
         if any(record.tier is not Tier.EXPIRED for record in units(connection, dataset.name, item.begin)):
             trash.take_back(connection, free)
             return []

@@ -7,6 +7,9 @@ no longer expires becomes warm again, with its late rows alone.
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
+
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
@@ -14,16 +17,14 @@ from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext, fingerprint_of, require_equal, verify_copy
-from tiering.lifecycle.schema.columns import recorded_fingerprint
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.lifecycle.tables.seal import sealer_of
-from tiering.model import Column, Fingerprint, State, Tier
-from tiering.stores.arrow.types import columns_in
+from tiering.lifecycle.tables.stored_rows import same_key
+from tiering.lifecycle.tables.stored_unit import open_stored_unit
+from tiering.model import Column, Dataset, Fingerprint, State, Tier
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding
-from tiering.stores.parquet import file as parquet
-from tiering.stores.postgres import copy as pgcopy
-from tiering.stores.postgres import fingerprint as pghash
+from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
     execute_format,
@@ -106,7 +107,11 @@ def stage_unit(work: MoveContext, old: UnitRecord) -> str:
     hot_to_warm.create_stage(work, stage)
     if old.tier is Tier.COLD:
         readable.require_readable(work.stores, old, work.now)
-        _load_cold(work, old, stage, stored)
+        with (
+            open_stored_unit(work.stores, work.dataset, old, stored) as copy,
+            work.stores.warm.transaction("load", str(old.unit)) as connection,
+        ):
+            copy.load(connection, stage, partial(require_equal, f"{old.unit} (loaded from the lake)"))
     elif old.tier is Tier.WARM:
         with work.stores.warm.transaction("stage", str(work.unit)) as connection:
             _insert(connection, stage, work.stores.warm_tables.relation(connection, work.dataset, old, stored), stored)
@@ -120,14 +125,25 @@ def swap(work: MoveContext, connection: Connection, old: UnitRecord, stage: str)
         record = lake_file.publish(work, connection, replaces=old)
         _retire_table(work, connection, stage, "stage")
         return record
+    staged = UnitRecord(work.unit, Tier.WARM, stage, False, work.record.row_count, 0)
+    trash = partitions.trash_table(work.unit, work.record.move_id, "old")
+    new = swap_warm(work.stores, connection, work.dataset, old, staged, trash)
     if old.tier is Tier.WARM:
-        work.trash_partition(connection, old, "old")
-    location = work.stores.warm_tables.put(connection, work.dataset, work.unit, stage)
-    size = partitions.size_bytes(connection, location)
-    work.stores.ledger.put_unit(
-        connection, UnitRecord(work.unit, Tier.WARM, location, False, work.record.row_count, size)
-    )
-    return work.advance(connection, State.COMMITTED, target=location, bytes_after=size)
+        work.trash(connection, "warm", trash, old.size_bytes)
+    return work.advance(connection, State.COMMITTED, target=new.location, bytes_after=new.size_bytes)
+
+
+def swap_warm(
+    stores: Stores, connection: Connection, dataset: Dataset, old: UnitRecord, staged: UnitRecord, trash: str
+) -> UnitRecord:
+    """Make a stage table the unit's warm copy, and return its record. The old table, if any, is renamed to `trash`."""
+    warm = stores.warm_tables
+    if old.tier is Tier.WARM:
+        warm.take(connection, dataset, old, trash)
+    location = warm.put(connection, dataset, staged.unit, staged.location)
+    record = replace(staged, location=location, size_bytes=warm.size_bytes(connection, dataset, location))
+    stores.ledger.put_unit(connection, record)
+    return record
 
 
 def _retire_table(work: MoveContext, connection: Connection, table: str, kind: str) -> None:
@@ -146,20 +162,6 @@ def _late_in_warm(work: MoveContext) -> str:
     return stage
 
 
-def _load_cold(work: MoveContext, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
-    """Load a cold unit into the stage table and verify it against the fingerprint recorded at its export."""
-    stores, expected = work.stores, None
-    with lake_file.fetched(stores, old) as file, stores.warm.transaction("load", str(old.unit)) as writing:
-        known = columns_in(file, columns)  # the file may predate some columns
-        if old.fingerprint is not None:
-            expected, compared = recorded_fingerprint(file, old.fingerprint, known)
-        pgcopy.write_rows(writing, identifier(stage), known, parquet.read_parquet_batches(file, known))
-    if expected is not None:
-        with stores.warm.transaction("fingerprint", str(old.unit), read_only=True) as connection:
-            loaded = pghash.fingerprint(connection, identifier(stage), compared, work.dataset.key, expected.version)
-        require_equal(f"{old.unit} (loaded from the lake)", expected, loaded)
-
-
 def _insert(connection: Connection, stage: str, relation: sql.Composable, columns: tuple[Column, ...]) -> None:
     listed = names([c.name for c in columns])
     execute_format(connection, "INSERT INTO {} ({}) SELECT {} FROM {}", stage, listed, listed, relation)
@@ -167,7 +169,7 @@ def _insert(connection: Connection, stage: str, relation: sql.Composable, column
 
 def _overlay(connection: Connection, stage: str, late: str, work: MoveContext, columns: tuple[Column, ...]) -> None:
     """Upsert the late rows into the stage table by key."""
-    same = sql.SQL(" AND ").join(sql.SQL("s.{0} = l.{0}").format(sql.Identifier(name)) for name in work.dataset.key)
+    same = same_key(work.dataset, "s", "l")
     execute_format(connection, "DELETE FROM {} s USING {} l WHERE {}", stage, late, same)
     _insert(connection, stage, identifier(late), columns)
 
@@ -176,7 +178,7 @@ def fingerprint_by_keys(
     work: MoveContext, relation: sql.Composable, late: str, columns: tuple[Column, ...], *, is_late: bool
 ) -> Fingerprint:
     """Fingerprint the rows of a relation whose key is (`is_late`) or is not among the late rows."""
-    same = sql.SQL(" AND ").join(sql.SQL("r.{0} = l.{0}").format(sql.Identifier(name)) for name in work.dataset.key)
+    same = same_key(work.dataset, "r", "l")
     source = sql.SQL("{} r" if isinstance(relation, sql.Identifier) else "(SELECT * FROM {}) r").format(relation)
     rows = sql.SQL("(SELECT {} FROM {} WHERE {} EXISTS (SELECT 1 FROM {} l WHERE {})) AS compared").format(
         names([c.name for c in columns], "r"), source, sql.SQL("" if is_late else "NOT"), identifier(late), same

@@ -5,10 +5,9 @@ Units are streamed one at a time through a temporary table of the hot database, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Any
+from functools import partial
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -16,21 +15,19 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.lake import lake_file, readable
-from tiering.lifecycle.move_context import retrying
+from tiering.lifecycle.lake import readable
+from tiering.lifecycle.move_context import require_equal, retrying
 from tiering.lifecycle.plan.grid import Bounds, UnitGrid
-from tiering.lifecycle.schema.columns import aligner, read_layout, warm_columns
+from tiering.lifecycle.schema.columns import aligner, read_layout
 from tiering.lifecycle.schema.table_layout import table_layout_of
+from tiering.lifecycle.tables.stored_unit import RowFilter, open_stored_unit
 from tiering.model import Column, Dataset, Kind, Tier
 from tiering.stores.arrow.times import times_of
-from tiering.stores.arrow.types import columns_in
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import homes
 from tiering.stores.opening import Stores
-from tiering.stores.parquet import file as parquet
-from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute_format, fetch, identifier, mapped, names
+from tiering.stores.postgres.connection import execute_format, fetch, identifier, names
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.times import as_time
 from tiering.stores.warm.rehydrate import list_copies
@@ -98,7 +95,10 @@ def copy_rows(stores: Stores, connection: Connection, dataset: Dataset, record: 
     """Copy all rows of a warm or cold unit to a temporary table, and return its name."""
     layout = read_layout(stores, dataset)
     readable.require_all_readable(stores, [record] if record.tier is Tier.COLD else [], now)
-    _copy_unit(stores, connection, dataset, record, layout.stored[: len(layout.live)], lambda batch: batch)
+    columns = layout.stored[: len(layout.live)]
+    _empty_unit_table(connection, columns)
+    with open_stored_unit(stores, dataset, record, columns) as copy:
+        copy.load(connection, _UNIT, partial(require_equal, str(record.unit)))
     return _UNIT
 
 
@@ -145,7 +145,7 @@ def _key_values(
     return values
 
 
-def _filter(dataset: Dataset, times: Bounds, values: Mapping[str, list[str]]) -> Callable[[Any], Any]:
+def _filter(dataset: Dataset, times: Bounds, values: Mapping[str, list[str]]) -> RowFilter:
     """Return a function that drops the rows of a batch which cannot have one of the given keys."""
 
     def of_interest(batch: pa.RecordBatch) -> pa.RecordBatch:
@@ -165,7 +165,7 @@ def _copy_unit(
     dataset: Dataset,
     record: UnitRecord,
     columns: tuple[Column, ...],
-    narrow: Callable[[Any], Any],
+    narrow: RowFilter,
 ) -> None:
     """Fill the table of one unit's rows. If the unit has moved since it was listed, read it at its new location."""
     _empty_unit_table(connection, columns)
@@ -174,31 +174,14 @@ def _copy_unit(
             home: UnitRecord | None = record
             if attempt.retry_state.attempt_number > 1:
                 home = _homes(stores, dataset, record.unit.begin).get((record.unit.begin, record.unit.end))
-            for known, batches in _read(stores, dataset, home, columns) if home else ():
-                pgcopy.write_rows(connection, identifier(_UNIT), known, map(narrow, batches))
+            if home:
+                with open_stored_unit(stores, dataset, home, columns) as copy:
+                    copy.load_part(connection, _UNIT, narrow)
 
 
 def _empty_unit_table(connection: Connection, columns: Sequence[Column]) -> None:
     definition = sql.SQL(", ").join(
-        sql.SQL("{} {} DEFAULT {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type), sql.Literal(c.initial_default))
-        for c in columns
+        sql.SQL("{} {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type)) for c in columns
     )
     execute_format(connection, "CREATE TEMP TABLE IF NOT EXISTS {} ({}) ON COMMIT DROP", _UNIT, definition)
     execute_format(connection, "TRUNCATE {}", _UNIT)
-
-
-def _read(
-    stores: Stores, dataset: Dataset, home: UnitRecord, columns: tuple[Column, ...]
-) -> Iterator[tuple[tuple[Column, ...], Iterator[pa.RecordBatch]]]:
-    """Yield once: the columns that a unit's copy has, and its rows. NotFound is raised before that, if at all."""
-    if home.tier is Tier.COLD:
-        with lake_file.fetched(stores, home) as file:
-            known = columns_in(file, columns)
-            yield known, parquet.read_parquet_batches(file, known)
-        return
-    with closing(stores.warm.connect(f"read {home.unit}")) as reading, mapped("read", str(home.unit)):
-        parent = partitions.warm_parent(dataset.name)
-        execute_format(reading, "LOCK TABLE ONLY {}, {} IN ACCESS SHARE MODE", parent, home.location)
-        described = warm_columns(reading, dataset.name)
-        relation = aligner(reading, parent, columns)(stores.warm_tables.relation(reading, dataset, home, described))
-        yield columns, pgcopy.read_batches(reading, relation, columns)

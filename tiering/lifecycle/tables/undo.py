@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 
 from psycopg2 import sql
@@ -10,9 +10,9 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan
-from tiering.lifecycle.schema.columns import initial_defaults, wanted, wanted_compressed
+from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, wanted, wanted_compressed
 from tiering.lifecycle.tables import hot_to_warm
-from tiering.model import Tier, Unit
+from tiering.model import Dataset, Tier, Unit
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.columns import follow, tag_columns
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
@@ -20,14 +20,6 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch_value, identifier
 from tiering.stores.postgres.late_rows import return_rows
-
-
-def is_there(stores: Stores, item: TrashRecord, move: MoveRecord) -> bool:
-    """Return whether a trashed table exists. After a crash, a hot one may still be sealed under its first name."""
-    database = stores.hot if item.store == "hot" else stores.warm
-    with database.transaction("find", item.location, read_only=True) as connection:
-        is_sealed = item.store == "hot" and _is_sealed(connection, move.source, item.dataset)
-        return is_sealed or partitions.exists(connection, item.location)
 
 
 def _is_sealed(connection: Connection, table: str, dataset: str) -> bool:
@@ -43,33 +35,6 @@ def in_hot(work: MoveContext, connection: Connection) -> Iterator[Connection]:
         yield hot
 
 
-def cancel(work: MoveContext, connection: Connection) -> None:
-    """Give back the late rows that an open move has sealed. Its stage tables are left to the sweep."""
-    name, sealed = work.dataset.name, partitions.hot_partition(work.unit)
-    trash = partitions.trash_table(work.unit, work.record.move_id, "hot")
-    with in_hot(work, connection) as hot:
-        if work.unit.generation > 1 and _is_sealed(hot, sealed, name):
-            _return_rows(work, hot, sealed, {})
-            hot_to_warm.retire_hot(hot, name, sealed, trash)
-        if partitions.exists(hot, trash):
-            work.trash(connection, "hot", trash, work.record.bytes_before)
-
-
-def give_back(work: MoveContext, connection: Connection, way: UndoPlan) -> int:
-    """Copy the trashed late rows to the late partition, except keys that it has a newer row for; return how many exist.
-
-    With two databases this commits first. If the undo then fails, the next merge applies the same rows again.
-    """
-    sources, count = {move.move_id: move.source for move in way.moves}, 0
-    for item in way.late:
-        with in_hot(work, connection) as hot:
-            if not partitions.exists(hot, item.location):
-                hot_to_warm.retire_hot(hot, work.dataset.name, sources[item.move_id], item.location)
-            _return_rows(work, hot, item.location, trash.field_ids(connection, item))
-            count += _count(hot, "count(*)", item.location)
-    return count
-
-
 def _return_rows(work: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]) -> None:
     return_rows(hot, table, work.dataset, trashed_names(work, hot, table, field_ids), initial_defaults(work.columns()))
 
@@ -82,36 +47,101 @@ def trashed_names(work: MoveContext, hot: Connection, table: str, field_ids: Map
     return {new: old for new, old in names.items() if old in present}
 
 
-def retire(work: MoveContext, connection: Connection, way: UndoPlan) -> None:
-    """Move the present warm table to the trash, unless it is missing."""
-    if way.present.tier is Tier.WARM and partitions.parent_of(connection, way.present.location):
-        work.trash_partition(connection, way.present, "undone")
-
-
-def reinstate(work: MoveContext, connection: Connection, way: UndoPlan, unit: Unit) -> UnitRecord:
-    """Make a trashed table the unit's warm copy, with the columns that the warm table has now."""
-    assert way.copy is not None, "a table's unit returns to the warm tier only with a copy"
-    table, dataset, warm = way.copy.location, work.dataset, work.stores.warm_tables
-    columns = wanted(work.stored_columns())
-    present = {name for name, _, _ in partitions.described_columns(connection, table)}
-    is_compressed = {"unit_begin", "segment", "row_count"} <= present - {column.name for column in columns}
-    if is_compressed:
-        types = warm.compressed_types(dataset, work.stored_columns())
-        columns = wanted_compressed(work.stored_columns(), types)
-    tag_columns(connection, table, {n: i for n, i in trash.field_ids(connection, way.copy).items() if n in present})
-    follow(connection, table, columns)
-    parent = partitions.compressed_parent(dataset.name) if is_compressed else partitions.warm_parent(dataset.name)
-    partitions.copy_not_null(connection, table, parent)
-    rows = _count(connection, "sum(row_count)" if is_compressed else "count(*)", table)
-    if is_compressed:
-        location = f"{partitions.warm_partition(unit)}_packed"
-        partitions.rename(connection, table, location)
-        partitions.attach(connection, parent, location, unit, "unit_begin")
-    else:
-        location = warm.put(connection, dataset, unit, table)
-    trash.take_back(connection, [way.copy])
-    return UnitRecord(unit, Tier.WARM, location, is_compressed, rows, partitions.size_bytes(connection, location))
-
-
 def _count(connection: Connection, aggregate: str, table: str) -> int:
     return int(fetch_value(connection, sql.SQL("SELECT {} FROM {}").format(sql.SQL(aggregate), identifier(table))) or 0)
+
+
+class TableUndo:
+    """Undoes and cancels the moves of a table."""
+
+    def prepare(self, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
+        """Read the columns."""
+        read_layout(dataset)
+
+    def trash_exists(self, stores: Stores, dataset: Dataset, item: TrashRecord, move: MoveRecord) -> bool:
+        """Return whether a trashed table exists. After a crash, a hot one may still be sealed under its first name."""
+        database = stores.hot if item.store == "hot" else stores.warm
+        with database.transaction("find", item.location, read_only=True) as connection:
+            is_sealed = item.store == "hot" and _is_sealed(connection, move.source, item.dataset)
+            return is_sealed or partitions.exists(connection, item.location)
+
+    def emptied_moves(self, stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
+        """Find empty tables in the hot database's trash. With one database, a delete tells the ledger atomically."""
+        if stores.is_one_database:
+            return []
+        by_trash = {partitions.trash_table(move.unit, move.move_id, "hot"): move for move in moves}
+        with stores.hot.transaction("list trash of", dataset.name, read_only=True) as connection:
+            trashed = partitions.existing(connection, list(by_trash))
+            return [by_trash[table] for table in trashed if not partitions.has_rows(connection, table)]
+
+    def cancel(self, work: MoveContext, connection: Connection) -> None:
+        """Give back the late rows that an open move has sealed. Its stage tables are left to the sweep."""
+        name, sealed = work.dataset.name, partitions.hot_partition(work.unit)
+        trash = partitions.trash_table(work.unit, work.record.move_id, "hot")
+        with in_hot(work, connection) as hot:
+            if work.unit.generation > 1 and _is_sealed(hot, sealed, name):
+                _return_rows(work, hot, sealed, {})
+                hot_to_warm.retire_hot(hot, name, sealed, trash)
+            if partitions.exists(hot, trash):
+                work.trash(connection, "hot", trash, work.record.bytes_before)
+
+    def give_back(self, work: MoveContext, connection: Connection, plan: UndoPlan) -> int:
+        """Copy the trashed late rows to the late partition, unless it has newer ones; return how many exist.
+
+        With two databases this commits first. If the undo then fails, the next merge applies the same rows again.
+        """
+        sources, count = {move.move_id: move.source for move in plan.moves}, 0
+        for item in plan.late:
+            with in_hot(work, connection) as hot:
+                if not partitions.exists(hot, item.location):
+                    hot_to_warm.retire_hot(hot, work.dataset.name, sources[item.move_id], item.location)
+                _return_rows(work, hot, item.location, trash.field_ids(connection, item))
+                count += _count(hot, "count(*)", item.location)
+        return count
+
+    def retire(self, work: MoveContext, connection: Connection, plan: UndoPlan) -> None:
+        """Move the present warm table to the trash, unless it is missing."""
+        if plan.present.tier is Tier.WARM and partitions.parent_of(connection, plan.present.location):
+            work.trash_partition(connection, plan.present, "undone")
+
+    def reinstate(self, work: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
+        """Make a trashed table the unit's warm copy, with the columns that the warm table has now."""
+        assert plan.copy is not None, "a table's unit returns to the warm tier only with a copy"
+        table, dataset, warm = plan.copy.location, work.dataset, work.stores.warm_tables
+        columns = wanted(work.stored_columns())
+        present = {name for name, _, _ in partitions.described_columns(connection, table)}
+        is_compressed = {"unit_begin", "segment", "row_count"} <= present - {column.name for column in columns}
+        if is_compressed:
+            types = warm.compressed_types(dataset, work.stored_columns())
+            columns = wanted_compressed(work.stored_columns(), types)
+        tag_columns(
+            connection, table, {n: i for n, i in trash.field_ids(connection, plan.copy).items() if n in present}
+        )
+        follow(connection, table, columns)
+        parent = partitions.compressed_parent(dataset.name) if is_compressed else partitions.warm_parent(dataset.name)
+        partitions.copy_not_null(connection, table, parent)
+        rows = _count(connection, "sum(row_count)" if is_compressed else "count(*)", table)
+        if is_compressed:
+            location = f"{partitions.warm_partition(unit)}_packed"
+            partitions.rename(connection, table, location)
+            partitions.attach(connection, parent, location, unit, "unit_begin")
+        else:
+            location = warm.put(connection, dataset, unit, table)
+        trash.take_back(connection, [plan.copy])
+        return UnitRecord(unit, Tier.WARM, location, is_compressed, rows, partitions.size_bytes(connection, location))
+
+    def recount(self, work: MoveContext, connection: Connection, unit: Unit) -> None:
+        """Do nothing: a warm table does not change before a commit."""
+
+    def require_complete(self, work: MoveContext, plan: UndoPlan) -> None:
+        """Do nothing: a table is trashed whole."""
+
+    def finish(
+        self,
+        work: MoveContext,
+        connection: Connection,
+        plan: UndoPlan,
+        cold: UnitRecord | None,
+        items: Sequence[TrashRecord],
+    ) -> None:
+        """Do nothing: no row of a table's copy is hidden."""

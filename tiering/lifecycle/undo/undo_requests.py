@@ -21,7 +21,7 @@ from tiering.lifecycle.planning.survey import pins_of, survey
 from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import Dataset, Residence, Tier, Transition, Unit
 from tiering.policy.spans import add, subtract
-from tiering.stores.ledger import trash
+from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord
 from tiering.stores.ledger.survey import moves_of
 from tiering.stores.ledger.units import audit
@@ -213,6 +213,6 @@ def cancel_expiries(stores: Stores, dataset: Dataset, now: datetime, actor: str,
     for move in moves:
         with stores.ledger.lease(move.move_id, actor) as leased, stores.warm.transaction("cancel", str(move)) as one:
             if leased.state in OPEN_STATES:
-                trash.mark_undone(one, [move.move_id], move.unit.generation)
+                takeover.mark_undone(one, [move.move_id], move.unit.generation)
                 audit(one, actor, "cancel-expiry", dataset.name, move.unit.begin, {"reason": reason})
     return len(moves)

@@ -15,27 +15,25 @@ from functools import cache, partial
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.documents import rehydrate, undo
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.lake.readable import is_out_of_lake
 from tiering.lifecycle.move_context import MoveContext, retrying
 from tiering.lifecycle.plan.storage_class import known_class, tier_of
 from tiering.lifecycle.plan.undo import UndoPlan, plan_rescue, plan_undo
+from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.lifecycle.schema.columns import record_layout
-from tiering.lifecycle.tables import undo as tables
-from tiering.model import Dataset, Form, StorageClass, Tier, Transition, Unit
+from tiering.lifecycle.undo_effects import UNDO_EFFECTS, UndoEffects
+from tiering.model import Dataset, StorageClass, Tier, Unit
 from tiering.policy.spans import add
 from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.compact import list_compacted
 from tiering.stores.lake.file import LakeFile
-from tiering.stores.ledger import trash
+from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.move_details import SupersededCopy
-from tiering.stores.ledger.records import UNUSUAL_KEEP as UNUSUAL_KEEP
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord, fingerprint_from_json
-from tiering.stores.ledger.superseded import clear_superseded
 from tiering.stores.ledger.survey import moves_of
-from tiering.stores.ledger.units import audit, units
+from tiering.stores.ledger.units import audit, read_unit
 from tiering.stores.objects.inventory import has
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
@@ -96,24 +94,24 @@ def return_unit(
     if known is None:
         return None
     read_layout = cache(partial(record_layout, stores, actor=actor))
-    if dataset.form is Form.TABLE:
-        read_layout(dataset)  # before the transaction, whose locks would block its queries
+    if effects := UNDO_EFFECTS.get(dataset.form):
+        effects.prepare(dataset, read_layout)
 
     def attempt() -> UndoResult | None:
         with stores.warm.transaction("undo", known.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             items = trash.lock_unit(connection, known.unit)
-            open_id = trash.block_moves(connection, known.unit, "undo")
+            open_id = takeover.block_moves(connection, known.unit, "undo")
             moves = stores.ledger.moves_of([row[0] for row in moves_of(connection, dataset.name, [begin])])
-            present = next(iter(units(connection, dataset.name, begin)), None)
+            present = read_unit(connection, known.unit)
             plan = plan_rescue if is_missing else plan_undo
             way = present and plan(dataset.form, present, moves, _usable(stores, dataset, items, moves))
             if not way or latest_id not in (None, way.moves[0].move_id):
                 return None
             if is_missing and _is_outdated(stores, dataset, way, now):
                 return None
-            trash.take_leases(connection, known.unit, [*filter(None, [open_id]), *(m.move_id for m in way.moves)])
+            takeover.take_leases(connection, known.unit, [*filter(None, [open_id]), *(m.move_id for m in way.moves)])
             undo = _UnitUndo(MoveContext(stores, dataset, way.move, now, actor, read_layout), connection, way)
-            return undo.run(moves, items, open_id, reason)
+            return undo.run(effects, moves, items, open_id, reason)
 
     done: UndoResult | None = _retry_conflicts(attempt)
     return done
@@ -135,9 +133,7 @@ def _usable(
     def is_there(item: TrashRecord, move: MoveRecord) -> bool:
         if item.store == "lake":
             return _object(stores, item, moves, move.unit) is not None
-        if item.store == "documents":
-            return undo.is_there(stores, dataset, item, move)
-        return item.store == "files" or tables.is_there(stores, item, move)
+        return item.store == "files" or UNDO_EFFECTS[dataset.form].trash_exists(stores, dataset, item, move)
 
     return [item for item in items if item.move_id in by_id and is_there(item, by_id[item.move_id])]
 
@@ -174,24 +170,29 @@ class _UnitUndo:
     way: UndoPlan
 
     def run(
-        self, moves: Sequence[MoveRecord], items: Sequence[TrashRecord], open_id: int | None, reason: str
+        self,
+        effects: UndoEffects | None,
+        moves: Sequence[MoveRecord],
+        items: Sequence[TrashRecord],
+        open_id: int | None,
+        reason: str,
     ) -> UndoResult:
         """Bring the copies back and record the result."""
         work, connection, way = self.work, self.connection, self.way
         cancelled = [move for move in moves if move.move_id == open_id]
         latest = max([way.present.unit, *(move.unit for move in cancelled)])
         unit = replace(latest, generation=latest.generation + 1)
-        if work.dataset.form is Form.FILES:
-            record, late_count = self._files(unit), 0
+        if effects:
+            record, late_count = self._rows(effects, unit, moves, items, cancelled)
+            rows = record.row_count if record else 0
         else:
-            record, late_count = self._rows(unit, moves, items, cancelled)
+            record, rows, late_count = self._files(unit), way.move.row_count, 0
         if record:
             work.stores.ledger.put_unit(connection, record)
         else:
-            trash.forget_unit(connection, unit)
+            takeover.forget_unit(connection, unit)
         undone = [move.move_id for move in (*cancelled, *way.moves)]
-        trash.mark_undone(connection, undone, unit.generation)
-        rows = way.move.row_count if work.dataset.form is Form.FILES else record.row_count if record else 0
+        takeover.mark_undone(connection, undone, unit.generation)
         way = replace(way, tier=record.tier if record else Tier.HOT)
         details = {"reason": reason, "moves": undone, "from": way.present.tier, "to": way.tier, "rows": rows}
         details |= {"late_rows": late_count, "generation": unit.generation}
@@ -207,22 +208,25 @@ class _UnitUndo:
         return None if kind is StorageClass.STANDARD else record
 
     def _rows(
-        self, unit: Unit, moves: Sequence[MoveRecord], items: Sequence[TrashRecord], cancelled: Sequence[MoveRecord]
+        self,
+        effects: UndoEffects,
+        unit: Unit,
+        moves: Sequence[MoveRecord],
+        items: Sequence[TrashRecord],
+        cancelled: Sequence[MoveRecord],
     ) -> tuple[UnitRecord | None, int]:
         """Return the unit of a table or collection. The hot tier is changed first, as readers lock it first."""
         work, connection, way = self.work, self.connection, self.way
-        is_documents = work.dataset.form is Form.DOCUMENTS
-        effects = undo if is_documents else tables
         cold = self._verified_object(unit, moves) if way.tier is Tier.COLD else None
-        if is_documents and not self.way.is_missing:
-            undo.require_complete(work, way)
+        if not way.is_missing:
+            effects.require_complete(work, way)
         for move in cancelled:
             effects.cancel(work.at(move), connection)
         late_count = effects.give_back(work, connection, way)
-        if (way.late or cancelled) and (is_documents or not work.stores.is_one_database):
+        if (way.late or cancelled) and marks.stores_of(work.stores, work.dataset):
             self._announce(late_count)
         if way.present.tier is Tier.COLD:
-            rehydrate.forget(work.stores, connection, work.dataset, unit.begin)
+            forget_read_copy(work.stores, connection, work.dataset, unit.begin)
         if way.present.tier is not Tier.EXPIRED:
             effects.retire(work, connection, way)
         record = cold
@@ -231,15 +235,7 @@ class _UnitUndo:
         elif way.tier is Tier.EXPIRED:
             record = UnitRecord(unit, Tier.EXPIRED, "", False, 0, 0)
         self._switch_objects(cold)
-        if is_documents:
-            if cold and way.move.transition is Transition.MERGE and not is_out_of_lake(cold):
-                undo.record_moved(work, connection, way, cold)
-            if cold:  # what is superseded in the present file is also superseded in an older one
-                undo.record_deleted(work, connection, way, items)
-            else:
-                clear_superseded(connection, unit)
-            if way.tier in (Tier.WARM, Tier.COLD):  # its range of the warm collection is visible again
-                trash.take_back(connection, [item for item in items if item.location.startswith("warm:warm_")])
+        effects.finish(work, connection, way, cold, items)
         return record, late_count
 
     def _announce(self, late_count: int) -> None:

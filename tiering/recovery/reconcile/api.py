@@ -18,9 +18,12 @@ from tiering.lifecycle.integrity.marks import Divergence
 from tiering.lifecycle.move_context import retrying
 from tiering.model import Dataset, Form
 from tiering.model.reconcile import Loss, Reconciled, Repair
-from tiering.recovery.reconcile import documents, iceberg, lake, tables, untiered
-from tiering.recovery.reconcile.run import ReconcileRun
+from tiering.recovery.reconcile import iceberg, lake
+from tiering.recovery.reconcile.documents import DocumentReconcileRun
+from tiering.recovery.reconcile.tables import TableReconcileRun
 from tiering.recovery.stores import ledger
+from tiering.stores.ledger.objects import relocate
+from tiering.stores.ledger.takeover import restart_moves
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -29,6 +32,11 @@ log = logging.getLogger(__name__)
 
 Progress = Callable[[str, int, int], None]
 """Called with (dataset, done, total)."""
+
+RUNS: dict[Form, type[TableReconcileRun | DocumentReconcileRun]] = {
+    Form.TABLE: TableReconcileRun,
+    Form.DOCUMENTS: DocumentReconcileRun,
+}
 
 _wait_for_steps = retrying(errors.LeaseHeld, errors.CommitConflict, attempts=20, pause=0.25)
 
@@ -106,7 +114,7 @@ def _prepare(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]:
 
     def restart() -> None:
         with stores.warm.transaction("restart", "the open moves") as connection:
-            ledger.restart_moves(connection, [dataset.name for dataset in _datasets(stores)])
+            restart_moves(connection, [dataset.name for dataset in _datasets(stores)])
 
     _wait_for_steps(restart)
     return found
@@ -141,10 +149,9 @@ def _repair(
     datasets = _datasets(stores)
     for done, dataset in enumerate(datasets, start=1):
         require_definition(stores, dataset)
-        run = ReconcileRun(stores, dataset, now, actor, found, dry_run, accept_loss, repairs, losses)
+        run = RUNS[dataset.form](stores, dataset, now, actor, found, dry_run, accept_loss, repairs, losses)
         objects = lake.DatasetObjects(run)
-        untiered.repair(run, objects)
-        (documents if dataset.form is Form.DOCUMENTS else tables).repair(run, objects)
+        run.repair(objects)
         objects.finish()
         iceberg.repair(run, objects)
         progress(dataset.name, done, len(datasets))
@@ -156,7 +163,7 @@ def _relocate(stores: Stores, *, dry_run: bool) -> list[Repair]:
     with stores.warm.transaction("relocate", "the lake") as connection:
         others = ledger.lake_buckets(connection) - {stores.lake_bucket}
         for bucket in () if dry_run else others:
-            ledger.relocate(connection, bucket, stores.lake_bucket)
+            relocate(connection, bucket, stores.lake_bucket)
     return _others([f"the lake is now in bucket {stores.lake_bucket} instead of {bucket}" for bucket in sorted(others)])
 
 
@@ -166,19 +173,8 @@ def _datasets(stores: Stores) -> list[Dataset]:
     Raises:
         NotFound: a table does not exist but has lake objects, which the sweep would later take for leftovers.
     """
-
-    def exists(dataset: Dataset) -> bool:
-        if dataset.form is not Form.TABLE:
-            return dataset.form is Form.DOCUMENTS and stores.hot_documents.is_named
-        table = partitions.hot_parent(dataset)
-        with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-            is_there = partitions.exists(connection, table)
-        if not is_there and any(stores.objects.list(f"lake/{dataset.name}/")):
-            hint = "Create the table and run `tiering install`, then reconcile again."
-            raise errors.NotFound("reconcile", dataset.name, f"it has lake objects, but {table} does not exist", hint)
-        return is_there
-
-    return [dataset for dataset in stores.policies.datasets if dataset.is_tiered and exists(dataset)]
+    moving = [dataset for dataset in stores.policies.datasets if dataset.is_tiered and dataset.form in RUNS]
+    return [dataset for dataset in moving if RUNS[dataset.form].exists(stores, dataset)]
 
 
 def _others(texts: Sequence[str]) -> list[Repair]:

@@ -10,25 +10,33 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
+from typing import IO
 
-from tiering.lifecycle.documents import collections, locations, rehydrate, trash
+from psycopg2.extensions import connection as Connection
+
+from tiering.lifecycle.documents import collections, locations, trash
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.marks import HOT_MONGO, WARM_MONGO
 from tiering.lifecycle.plan.undo import has_deleted_rows
-from tiering.model import Tier, TimeFormat, Unit
+from tiering.lifecycle.read_copies import forget_read_copy
+from tiering.model import Column, Dataset, Tier, TimeFormat, Unit
 from tiering.model.document_time import time_field
 from tiering.model.text import plural
+from tiering.onboarding.stores.journal import forget_journal
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST, unit_of
 from tiering.recovery.plan.reconcile import LakeObject
-from tiering.recovery.reconcile import missing
+from tiering.recovery.reconcile import missing, untiered
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
-from tiering.recovery.stores import ledger
 from tiering.stores.bson.batches import RawBatch, ids
-from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.bson.columns import document_columns
+from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.time_formats import put_format
+from tiering.stores.ledger.trash import forget_trash
+from tiering.stores.opening import Stores
 from tiering.stores.warm.rehydrate import list_copies
 
 
@@ -59,26 +67,53 @@ class TrashedDocuments:
         yield from self.place.read(self.unit)
 
 
-def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
-    """Repair the dataset's units."""
-    if run.found and not run.dry_run:
-        install_dataset(run.stores, run.dataset)
-        _forget_read_copies(run)
-    counted = locations.count_by_unit(locations.warm(run.stores, run.dataset), run.dataset)
-    in_warm, trashed = Counter({unit.begin: count for unit, count in counted.items()}), _list_trash(run)
-    unsettled = set(objects.unsettled())
-    _repeat_undos(run, trashed)
-    for begin in sorted({*in_warm, *trashed, *run.units, *unsettled}):
-        if run.found or begin not in run.moving:
-            unit = _UnitRepair(run, objects, begin, trashed.get(begin, []), in_warm[begin])
-            unit.repair(has_objects=begin in unsettled)
-            in_warm[begin] = unit.in_warm
-    cold = sum(r.row_count for r in run.units.values() if r.tier is Tier.COLD and not objects.is_missing(r))
-    missing.count_unrecorded_loss(run, HOT_MONGO, cold + in_warm.total())
-    there = {one.location for some in trashed.values() for one in some}
-    warm_range = f"warm:{locations.warm(run.stores, run.dataset).collection}@"
-    kept = {location for _, location in run.trashed if location.startswith(warm_range)}
-    run.correct_trash("documents", (there | _keep_deleted(run)).__contains__, kept)
+class DocumentReconcileRun(ReconcileRun):
+    """A collection's reconciliation."""
+
+    hot_store = HOT_MONGO
+
+    @staticmethod
+    def exists(stores: Stores, dataset: Dataset) -> bool:
+        """Return whether MongoDB is configured."""
+        return stores.hot_documents.is_named
+
+    def repair(self, objects: DatasetObjects) -> None:
+        """Repair the dataset's units."""
+        if self.found and not self.dry_run:
+            forget_journal(self.stores.hot_documents)  # moves that the ledger has lost may have voided it
+        untiered.repair(self, objects, partial(take_back_trashed, self, objects))
+        if self.found and not self.dry_run:
+            install_dataset(self.stores, self.dataset)
+            _forget_read_copies(self)
+        counted = locations.count_by_unit(locations.warm(self.stores, self.dataset), self.dataset)
+        in_warm, trashed = Counter({unit.begin: count for unit, count in counted.items()}), _list_trash(self)
+        unsettled = set(objects.unsettled())
+        _repeat_undos(self, trashed)
+        for begin in sorted({*in_warm, *trashed, *self.units, *unsettled}):
+            if self.found or begin not in self.moving:
+                unit = _UnitRepair(self, objects, begin, trashed.get(begin, []), in_warm[begin])
+                unit.repair(has_objects=begin in unsettled)
+                in_warm[begin] = unit.in_warm
+        cold = sum(r.row_count for r in self.units.values() if r.tier is Tier.COLD and not objects.is_missing(r))
+        missing.count_unrecorded_loss(self, HOT_MONGO, cold + in_warm.total())
+        there = {one.location for some in trashed.values() for one in some}
+        warm_range = f"warm:{locations.warm(self.stores, self.dataset).collection}@"
+        kept = {location for _, location in self.trashed if location.startswith(warm_range)}
+        self.correct_trash("documents", (there | _keep_deleted(self)).__contains__, kept)
+
+    def stored_columns(self) -> tuple[Column, ...]:
+        """Return the declared fields and the raw document."""
+        return document_columns(self.dataset)
+
+    def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:
+        """Do nothing: the policy declares a collection's columns."""
+
+    def set_aside_warm(self, connection: Connection, unit: Unit, old: UnitRecord) -> None:
+        """Do nothing: the documents stay in the warm collection."""
+
+    def take_back_warm(self, untier: MoveRecord) -> bool:
+        """Return whether the warm collection still has documents of the unit, which `repair` then finds."""
+        return locations.warm(self.stores, self.dataset).count(untier.unit) > 0
 
 
 def take_back_trashed(run: ReconcileRun, objects: DatasetObjects, unit: Unit) -> int:
@@ -114,7 +149,7 @@ def _forget_read_copies(run: ReconcileRun) -> None:
     """Forget the rehydrated copies, which MongoDB may have in another state or not at all."""
     with run.transaction() as connection:
         for copy in list_copies(connection, run.dataset.name):
-            rehydrate.forget(run.stores, connection, run.dataset, copy.unit.begin)
+            forget_read_copy(run.stores, connection, run.dataset, copy.unit.begin)
 
 
 def _units_in(run: ReconcileRun, place: DatasetCollection) -> set[Unit]:
@@ -277,7 +312,7 @@ class _UnitRepair:
             return
         if not self.run.dry_run:
             with self.run.transaction() as connection:
-                ledger.forget_trash(connection, "documents", self.warm_range)
+                forget_trash(connection, "documents", self.warm_range)
         size = warm.documents.size_bytes(warm.collection, count)
         unit = replace(self.unit, generation=self.unit.generation + bool(self.record))
         record = UnitRecord(unit, Tier.WARM, warm.collection, False, count, size)

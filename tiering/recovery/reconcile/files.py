@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -17,18 +16,16 @@ from tiering import errors
 from tiering.lifecycle.definitions.check import count_dependent_units
 from tiering.lifecycle.definitions.pin import drop_companions
 from tiering.lifecycle.documents.collections import fingerprint_file
-from tiering.lifecycle.lake.lake_file import fetched, lake_key
+from tiering.lifecycle.lake.lake_file import fetched, lake_key, write_lake_file
 from tiering.lifecycle.move_context import compared_columns
-from tiering.lifecycle.schema.columns import record_layout
-from tiering.model import Column, Form, LakeColumn, StorageClass, Tier, Unit
+from tiering.model import Column, StorageClass, Tier, Unit
 from tiering.recovery.plan.columns import columns_from_footers
-from tiering.recovery.plan.reconcile import LakeObject, is_named_after, renumbered
+from tiering.recovery.plan.reconcile import LakeObject, is_named_after
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.arrow.times import times_of
-from tiering.stores.arrow.types import columns_in, fields_in
-from tiering.stores.bson.columns import document_columns
+from tiering.stores.arrow.types import columns_in
 from tiering.stores.lake.compact import CompactedFile
-from tiering.stores.ledger.columns import identity_of, known_columns, put_columns, replace_columns
+from tiering.stores.ledger.columns import identity_of, replace_columns
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import audit
 from tiering.stores.parquet import file as parquet
@@ -75,7 +72,8 @@ def verify(run: ReconcileRun, one: LakeObject) -> UnitRecord | None:
             if not is_named_after(run.stores.key(one.location), sha256):
                 raise errors.CorruptCopy("take back", one.location, "it does not have the hash in its name")
             file.seek(0)
-            columns = compared_columns(run.dataset, columns_in(file, _columns(run, one, file)))
+            run.reserve_columns(one, file)
+            columns = compared_columns(run.dataset, columns_in(file, run.stored_columns()))
             fingerprint = fingerprint_file(run.dataset, parquet.read_parquet_batches(file, columns), columns)
     except errors.CorruptCopy as exc:
         log.warning("not taken back location=%s cause=%s", one.location, exc.cause)
@@ -97,18 +95,11 @@ def extract(run: ReconcileRun, compacted: CompactedFile, unit: Unit) -> LakeObje
             begin, end = (pa.scalar(bound).cast(times.type) for bound in (unit.begin, unit.end))
             yield batch.filter(pc.and_(pc.greater_equal(times, begin), pc.less(times, end)))
 
-    with (
-        suppress(errors.CorruptCopy, errors.NotFound),
-        fetched(stores, whole) as file,
-        tempfile.TemporaryFile(dir=stores.scratch_dir) as part,
-    ):
-        columns, order = columns_in(file, _stored(run)), dataset.sort or dataset.key
-        written = parquet.write_parquet(rows(file, columns), columns, order, part, scratch=stores.scratch_dir)
-        key = lake_key(unit, dataset.unit, written.sha256)
-        part.seek(0)
-        with suppress(errors.AlreadyExists):
-            stores.objects.put_new(key, part, written.size_bytes, written.sha256)
-        return LakeObject(unit, stores.location(key), written.size_bytes, StorageClass.STANDARD, True)
+    with suppress(errors.CorruptCopy, errors.NotFound), fetched(stores, whole) as file:
+        columns = columns_in(file, run.stored_columns())
+        with write_lake_file(stores, dataset, rows(file, columns), columns) as part:
+            written = part.upload(unit, lake_key(unit, dataset.unit, part.receipt.sha256))
+        return LakeObject(unit, written.location, written.size_bytes, StorageClass.STANDARD, True)
     return None
 
 
@@ -133,29 +124,3 @@ def seed_columns(run: ReconcileRun, objects: Sequence[LakeObject]) -> None:
         for footer in sorted({lake_object.columns for lake_object in objects}):  # readers look up earlier names there
             field_ids = {str(field_id): f"{name} {pg_type}" for field_id, name, pg_type in footer}
             audit(connection, run.actor, "columns", dataset.name, None, {"field_ids": field_ids, "problems": []})
-
-
-def _stored(run: ReconcileRun) -> tuple[Column, ...]:
-    if run.dataset.form is Form.DOCUMENTS:
-        return document_columns(run.dataset)
-    return record_layout(run.stores, run.dataset, run.actor).stored
-
-
-def _columns(run: ReconcileRun, one: LakeObject, file: IO[bytes]) -> tuple[Column, ...]:
-    """Return the stored columns. One that only the object has is recorded as dropped, to reserve its id."""
-    stored = _stored(run)
-    if run.dataset.form is Form.DOCUMENTS:
-        return stored
-    ids = {column.name: column.field_id for column in stored}
-    if moved := renumbered({number: field.name for number, field in fields_in(file).items()}, ids):
-        raise errors.SchemaMismatch("read", one.location, f"the table has column {moved} under another field id")
-    added = [
-        LakeColumn(number, f"{name[:50]}_f{number}" if name in ids else name, pg_type, 0, is_live=False)
-        for number, name, pg_type in one.columns
-        if number not in ids.values()
-    ]
-    if not added:
-        return stored
-    with run.transaction() as connection:
-        put_columns(connection, run.dataset.name, known_columns(connection, run.dataset.name)[0], added)
-    return _stored(run)

@@ -11,13 +11,11 @@ from contextlib import suppress
 from tiering import errors
 from tiering.lifecycle.lake.lake_file import ensure_table
 from tiering.lifecycle.lake.readable import is_out_of_lake
-from tiering.lifecycle.schema.columns import record_layout
-from tiering.model import Form, Tier
+from tiering.model import Tier
 from tiering.model.text import plural
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.recovery.stores import ledger
-from tiering.stores.bson.columns import document_columns
 from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.lake.compact import forget_compacted, list_compacted
 from tiering.stores.lake.file import LakeFile
@@ -48,9 +46,7 @@ def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
     if published is None:
         with run.transaction() as connection:
             ledger.forget_lake_table(connection, name)
-    is_table = run.dataset.form is Form.TABLE
-    columns = record_layout(stores, run.dataset, run.actor).stored if is_table else document_columns(run.dataset)
-    ensure_table(stores, run.dataset, columns, [record.unit for record in run.units.values()])
+    ensure_table(stores, run.dataset, run.stored_columns(), [record.unit for record in run.units.values()])
     with run.transaction() as connection:
         lock_publisher(connection, name)
         if add or remove:

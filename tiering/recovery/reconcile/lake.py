@@ -12,10 +12,9 @@ from tiering.backup.lake.repair import VAULT, ObjectRepair
 from tiering.lifecycle.compliance.erased import erased_objects
 from tiering.lifecycle.integrity.damage import check_object, compare_listing
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES
 from tiering.lifecycle.plan.scrub import ARCHIVE_CLASSES, count_within_budget
 from tiering.lifecycle.plan.storage_class import known_class
-from tiering.model import Form, State, Tier
+from tiering.model import State, Tier
 from tiering.model.text import plural
 from tiering.recovery.plan.reconcile import (
     LakeObject,
@@ -127,7 +126,7 @@ class DatasetObjects:
         # An erasure's rewrite of the object, or its original, which the erasure will be applied to again.
         origin = self._after_erasures(record.location)
         later += [one for one in self.of(begin) if self._after_erasures(one.location) == origin]
-        if self._run.is_ahead(HOT_MONGO if self._run.dataset.form is Form.DOCUMENTS else HOT_POSTGRES):
+        if self._run.is_ahead(self._run.hot_store):
             return next((one for one in later if self.take(one)), None)  # the application has seen the later state
         rewrites = (one for one in later if self._is_rewrite_of(record, one.location))
         return next((one for one in rewrites if self.take(one)), None) or self._substitute(record, later)

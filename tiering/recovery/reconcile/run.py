@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
+from typing import IO, ClassVar
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.documents import rehydrate
 from tiering.lifecycle.integrity.marks import Divergence
 from tiering.lifecycle.plan.marks import DivergenceKind
-from tiering.lifecycle.undo.undo_unit import UNUSUAL_KEEP
-from tiering.model import Dataset, Form, State, Tier, Transition, Unit
+from tiering.lifecycle.read_copies import forget_read_copy
+from tiering.model import Column, Dataset, State, Tier, Transition, Unit
 from tiering.model.reconcile import Loss, Repair
 from tiering.model.text import plural
-from tiering.recovery.plan.reconcile import is_past_retention
+from tiering.recovery.plan.reconcile import LakeObject, is_past_retention
 from tiering.recovery.stores import ledger
-from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
-from tiering.stores.ledger.trash import cancel_move, forget_unit
+from tiering.stores.ledger import trash
+from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, MoveRecord, UnitRecord
+from tiering.stores.ledger.takeover import cancel_move, forget_unit, new_move_id
 from tiering.stores.ledger.units import audit
 from tiering.stores.objects.inventory import has
 from tiering.stores.opening import Stores
@@ -33,8 +35,8 @@ LOSS, GIVEN_BACK = "reconcile-loss", "reconcile-rows"
 
 
 @dataclass
-class ReconcileRun:
-    """One dataset's reconciliation.
+class ReconcileRun(ABC):
+    """One dataset's reconciliation. tables.py and documents.py each have a subclass.
 
     Attributes:
         found: how the stores differ from the ledger.
@@ -45,6 +47,7 @@ class ReconcileRun:
         given_back: the rows that have returned from unknown trash to the hot table, also in interrupted runs.
     """
 
+    hot_store: ClassVar[str]
     stores: Stores
     dataset: Dataset
     now: datetime
@@ -67,6 +70,22 @@ class ReconcileRun:
             self.trashed = ledger.ever_trashed(connection, name)
             self.losses += [Loss(name, **loss) for loss in ledger.unreported(connection, name, LOSS)]
             self.given_back = sum(one["row_count"] for one in ledger.unreported(connection, name, GIVEN_BACK))
+
+    @abstractmethod
+    def stored_columns(self) -> tuple[Column, ...]:
+        """Return the columns of the dataset's lake files."""
+
+    @abstractmethod
+    def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:
+        """Keep the field ids that only an unknown object has from being used again."""
+
+    @abstractmethod
+    def set_aside_warm(self, connection: Connection, unit: Unit, old: UnitRecord) -> None:
+        """Put a warm copy that is no longer authoritative in the trash."""
+
+    @abstractmethod
+    def take_back_warm(self, untier: MoveRecord) -> bool:
+        """Give an untiered unit its warm copy again; False if that is gone."""
 
     def is_ahead(self, store: str) -> bool:
         """Return whether a store has seen changes that the ledger does not have."""
@@ -150,16 +169,15 @@ class ReconcileRun:
             return
         with self.transaction() as connection:
             cancel_move(connection, unit)
-            rehydrate.forget(self.stores, connection, self.dataset, unit.begin)
-            if old and old.tier is Tier.WARM and self.dataset.form is Form.TABLE:
-                table = self.stores.warm_tables.take(connection, self.dataset, old, self.trash_name(connection, unit))
-                self.set_aside(connection, unit, "warm", table, old.size_bytes)
+            forget_read_copy(self.stores, connection, self.dataset, unit.begin)
+            if old and old.tier is Tier.WARM:
+                self.set_aside_warm(connection, unit, old)
             is_object = old is not None and old.tier is Tier.COLD and old.location != (new and new.location)
             if old and is_object and has(self.stores.objects, self.stores.key(old.location)):
                 self.set_aside(connection, unit, "lake", old.location, old.size_bytes)
             if new:
                 self.stores.ledger.put_unit(connection, new)
-                ledger.forget_trash(connection, "lake", new.location)
+                trash.forget_trash(connection, "lake", new.location)
             else:
                 forget_unit(connection, unit)
             details = {"repair": text, "before": old and old.location, "after": new and new.location}
@@ -185,11 +203,11 @@ class ReconcileRun:
 
     def trash_name(self, connection: Connection, unit: Unit) -> str:
         """Return an unused name for a table of the unit in the trash."""
-        return partitions.trash_table(unit, ledger.new_move_id(connection), "kept")
+        return partitions.trash_table(unit, new_move_id(connection), "kept")
 
     def set_aside(self, connection: Connection, unit: Unit, store: str, location: str, size_bytes: int = 0) -> None:
         """Put a copy in the trash for two weeks."""
-        ledger.set_aside(connection, unit, store, location, size_bytes, self.now, UNUSUAL_KEEP)
+        trash.set_aside(connection, unit, store, location, size_bytes, self.now, UNUSUAL_KEEP)
 
     def correct_trash(self, store: str, is_there: Callable[[str], bool], left_alone: Collection[str] = ()) -> None:
         """Correct which superseded copies of a store still exist, so that `undo` and the sweep see the truth."""
@@ -204,4 +222,4 @@ class ReconcileRun:
             counted = plural(len(wrong), "superseded copy", "superseded copies")
             if wrong and self.does(None, f"corrected the state of {counted} in the trash"):
                 for location, is_gone in wrong.items():
-                    ledger.set_reclaimed(connection, store, location, is_gone=is_gone)
+                    trash.set_reclaimed(connection, store, location, is_gone=is_gone)

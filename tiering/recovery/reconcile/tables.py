@@ -9,24 +9,34 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import closing
 from datetime import datetime, timedelta
+from typing import IO
 
 from psycopg2.extensions import connection as Connection
 
+from tiering import errors
 from tiering.lifecycle.install import install_dataset
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.grid import overlapping
 from tiering.lifecycle.plan.marks import HOT_POSTGRES, NEW_LEDGER
-from tiering.lifecycle.schema.columns import initial_defaults, read_layout
+from tiering.lifecycle.plan.undo import UndoPlan
+from tiering.lifecycle.schema.columns import initial_defaults, read_layout, record_layout
 from tiering.lifecycle.schema.table_layout import read_table_layout, table_layout_of
 from tiering.lifecycle.tables.stored_rows import copy_rows
-from tiering.model import Column, Tier, Unit
+from tiering.lifecycle.tables.undo import TableUndo
+from tiering.model import Column, Dataset, LakeColumn, Tier, Unit
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, LATEST, unit_of
-from tiering.recovery.plan.reconcile import parse_hot_trash
-from tiering.recovery.reconcile import files, missing
+from tiering.recovery.plan.reconcile import LakeObject, parse_hot_trash, renumbered
+from tiering.recovery.reconcile import files, missing, untiered
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import GIVEN_BACK, LOCK_WAIT_MS, ReconcileRun
 from tiering.recovery.stores import ledger
+from tiering.stores.arrow.types import fields_in
+from tiering.stores.ledger.columns import known_columns, put_columns
+from tiering.stores.ledger.records import MoveRecord, UnitRecord
+from tiering.stores.ledger.takeover import cancel_move
 from tiering.stores.ledger.units import audit
+from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import mapped
 from tiering.stores.postgres.late_rows import return_rows
@@ -36,40 +46,98 @@ CLOCK_SKEW = timedelta(seconds=1)
 """S3 reports times in whole seconds."""
 
 
-def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
-    """Repair the dataset's units."""
-    retired = _retired_tables(run)
-    unsettled = objects.unsettled()
-    if not run.dry_run and any(divergence.token == NEW_LEDGER.token for divergence in run.found):
-        files.seed_columns(run, [lake_object for begin in unsettled for lake_object in objects.unknown(begin)])
-    if (retired or unsettled) and not run.dry_run:
-        install_dataset(run.stores, run.dataset)
-    _make_late(run, set(run.units) - set(run.moving))
-    _separate(run)
-    for begin in unsettled:
-        _repair_cold(run, objects, begin)
-    found = sum(record.row_count for record in run.units.values() if not objects.is_missing(record))
-    if run.is_ahead(HOT_POSTGRES):
-        found += _count(run, partitions.sealed_parent(run.dataset.name))  # committed, but perhaps not retired
-    needed = {table for move_id, unit, table in retired if move_id > objects.move_of(unit.begin)}
-    for _, unit, _ in retired:
-        run.cancel_move(unit)  # it would retire its rows under the same name
-    if not run.dry_run:
-        _make_late(
-            run, (set(run.units) - set(run.moving)) | {unit.begin for _, unit, table in retired if table in needed}
-        )
-    for _, unit, table in retired:
-        _give_back(run, unit, table, is_needed=table in needed)
-    _keep_deleted(run)
-    missing.count_unrecorded_loss(run, HOT_POSTGRES, found + run.given_back)
-    for store, database in (("hot", run.stores.hot), ("warm", run.stores.warm)) if run.found else ():
-        with database.transaction("list", "trashed tables", read_only=True) as connection:
-            run.correct_trash(store, ledger.trash_tables(connection).__contains__)
-    if unsettled and not run.dry_run:
-        install_dataset(run.stores, run.dataset)  # an object may have brought a column
-    if not run.dry_run:
-        has_unseen_rows = bool(unsettled) or not run.stores.is_one_database
-        read_table_layout(run.stores, run.dataset).reconcile_late_guard(run.stores, has_unseen_rows=has_unseen_rows)
+class TableReconcileRun(ReconcileRun):
+    """A table's reconciliation."""
+
+    hot_store = HOT_POSTGRES
+
+    @staticmethod
+    def exists(stores: Stores, dataset: Dataset) -> bool:
+        """Return whether the hot table exists; NotFound if only its lake objects do."""
+        table = partitions.hot_parent(dataset)
+        with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+            has_table = partitions.exists(connection, table)
+        if not has_table and any(stores.objects.list(f"lake/{dataset.name}/")):
+            hint = "Create the table and run `tiering install`, then reconcile again."
+            raise errors.NotFound("reconcile", dataset.name, f"it has lake objects, but {table} does not exist", hint)
+        return has_table
+
+    def repair(self, objects: DatasetObjects) -> None:
+        """Repair the dataset's units."""
+        untiered.repair(self, objects)
+        retired = _retired_tables(self)
+        unsettled = objects.unsettled()
+        if not self.dry_run and any(divergence.token == NEW_LEDGER.token for divergence in self.found):
+            files.seed_columns(self, [lake_object for begin in unsettled for lake_object in objects.unknown(begin)])
+        if (retired or unsettled) and not self.dry_run:
+            install_dataset(self.stores, self.dataset)
+        _make_late(self, set(self.units) - set(self.moving))
+        _separate(self)
+        for begin in unsettled:
+            _repair_cold(self, objects, begin)
+        row_count = sum(record.row_count for record in self.units.values() if not objects.is_missing(record))
+        if self.is_ahead(HOT_POSTGRES):
+            row_count += _count(self, partitions.sealed_parent(self.dataset.name))  # committed, but perhaps not retired
+        needed = {table for move_id, unit, table in retired if move_id > objects.move_of(unit.begin)}
+        for _, unit, _ in retired:
+            self.cancel_move(unit)  # it would retire its rows under the same name
+        if not self.dry_run:
+            _make_late(
+                self,
+                (set(self.units) - set(self.moving)) | {unit.begin for _, unit, table in retired if table in needed},
+            )
+        for _, unit, table in retired:
+            _give_back(self, unit, table, is_needed=table in needed)
+        _keep_deleted(self)
+        missing.count_unrecorded_loss(self, HOT_POSTGRES, row_count + self.given_back)
+        for store, database in (("hot", self.stores.hot), ("warm", self.stores.warm)) if self.found else ():
+            with database.transaction("list", "trashed tables", read_only=True) as connection:
+                self.correct_trash(store, ledger.trash_tables(connection).__contains__)
+        if unsettled and not self.dry_run:
+            install_dataset(self.stores, self.dataset)  # an object may have brought a column
+        if not self.dry_run:
+            has_unseen_rows = bool(unsettled) or not self.stores.is_one_database
+            layout = read_table_layout(self.stores, self.dataset)
+            layout.reconcile_late_guard(self.stores, has_unseen_rows=has_unseen_rows)
+
+    def stored_columns(self) -> tuple[Column, ...]:
+        """Record and return the columns, including those dropped from the hot table."""
+        return record_layout(self.stores, self.dataset, self.actor).stored
+
+    def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:
+        """Record the columns that only the object has as dropped."""
+        ids = {column.name: column.field_id for column in self.stored_columns()}
+        if moved := renumbered({number: field.name for number, field in fields_in(file).items()}, ids):
+            raise errors.SchemaMismatch(
+                "read", lake_object.location, f"the table has column {moved} under another field id"
+            )
+        added = [
+            LakeColumn(number, f"{name[:50]}_f{number}" if name in ids else name, pg_type, 0, is_live=False)
+            for number, name, pg_type in lake_object.columns
+            if number not in ids.values()
+        ]
+        if not added:
+            return
+        with self.transaction() as connection:
+            put_columns(connection, self.dataset.name, known_columns(connection, self.dataset.name)[0], added)
+
+    def set_aside_warm(self, connection: Connection, unit: Unit, old: UnitRecord) -> None:
+        """Detach the table into the trash."""
+        table = self.stores.warm_tables.take(connection, self.dataset, old, self.trash_name(connection, unit))
+        self.set_aside(connection, unit, "warm", table, old.size_bytes)
+
+    def take_back_warm(self, untier: MoveRecord) -> bool:
+        """Attach the trashed table again."""
+        stores, unit = self.stores, untier.unit
+        table = next((item for item in stores.ledger.trash(unit.dataset) if item.move_id == untier.move_id), None)
+        if table and self.does(unit, "is warm again, as it was before it was untiered"):
+            with self.transaction() as connection:
+                cancel_move(connection, unit)
+                work = MoveContext(stores, self.dataset, untier, self.now, self.actor)
+                plan = UndoPlan(UnitRecord(unit, Tier.HOT, "", False, 0, 0), copy=table)
+                stores.ledger.put_unit(connection, TableUndo().reinstate(work, connection, plan, unit))
+            self.reload(unit)
+        return table is not None
 
 
 def _separate(run: ReconcileRun) -> None:

@@ -2,57 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering import errors
-from tiering.model import Transition, Unit
+from tiering.model import Transition
 from tiering.stores.ledger.records import OPEN_STATES
-from tiering.stores.ledger.units import LEASE_SPACE
 from tiering.stores.postgres.connection import execute, fetch, fetch_value, identifier
 
-NO_MOVE = 0
-"""The `move_id` of trash that no move of this ledger has superseded."""
-
 _OPEN = [str(state) for state in OPEN_STATES]
-_LOCATIONS = (
-    ("tiering.unit", "location"),
-    ("tiering.trash", "location"),
-    ("tiering.joined", "location"),
-    ("tiering.move", "source"),
-    ("tiering.move", "target"),
-    ("tiering.erasure_place", "place"),
-)
-
-
-def restart_moves(connection: Connection, datasets: Collection[str]) -> None:
-    """Send the open moves back to their first step, and leave the sources of committed moves where they are.
-
-    The copies that these moves have made or verified may no longer exist. A quarantine stays in force.
-
-    Raises:
-        LeaseHeld: a run is still working on one of them.
-    """
-    wanted = "dataset = ANY(%s) AND (state = ANY(%s) OR details->>'unsettled' = 'true')"
-    arguments = (list(datasets), _OPEN)
-    for move_id, owner in fetch(connection, f"SELECT move_id, lease_owner FROM tiering.move WHERE {wanted}", arguments):
-        if not fetch(connection, "SELECT WHERE pg_try_advisory_xact_lock(%s, %s)", (LEASE_SPACE, move_id)):
-            hint = "Run it again when that step has ended."
-            raise errors.LeaseHeld("reconcile", f"move {move_id}", f"held by {owner}", hint)
-    execute(
-        connection,
-        f"""UPDATE tiering.move SET lease_epoch = lease_epoch + 1, changed_at = clock_timestamp(),
-                state = CASE WHEN state IN ('SEALED', 'COPIED', 'VERIFIED') THEN 'PLANNED' ELSE state END,
-                details = CASE state WHEN 'COMMITTED' THEN details - 'unsettled'
-                                     WHEN 'QUARANTINED' THEN details - 'checked' || '{{"quarantined_at": "PLANNED"}}'
-                                     ELSE '{{}}' END
-            WHERE {wanted}""",
-        arguments,
-    )
 
 
 def committed_targets(connection: Connection, dataset: str) -> dict[int, str]:
@@ -117,41 +77,6 @@ def lake_buckets(connection: Connection) -> set[str]:
     return {bucket for (bucket,) in fetch(connection, statement)}
 
 
-def relocate(connection: Connection, old: str, new: str) -> None:
-    """Rewrite every location of a lake object from one bucket to another."""
-    names = {"old": f"s3://{old}/lake/", "new": f"s3://{new}/lake/", "old_bucket": old, "new_bucket": new}
-    statement = sql.SQL("UPDATE {0} SET {1} = replace({1}, %(old)s, %(new)s) WHERE starts_with({1}, %(old)s)")
-    for table, column in _LOCATIONS:
-        execute(connection, statement.format(identifier(table), sql.Identifier(column)), names)
-    execute(connection, "UPDATE tiering.joined SET parts = replace(parts::text, %(old)s, %(new)s)::text[]", names)
-    execute(connection, "UPDATE tiering.object SET bucket = %(new_bucket)s WHERE bucket = %(old_bucket)s", names)
-
-
-def set_aside(
-    connection: Connection, unit: Unit, store: str, location: str, size_bytes: int, now: datetime, kept: timedelta
-) -> None:
-    """Record a copy as trash that the sweep keeps for a given time, even if the ledger had it as destroyed."""
-    execute(
-        connection,
-        """INSERT INTO tiering.trash (move_id, dataset, begin_at, store, location, size_bytes, trashed_at, keep_until)
-           VALUES (%s, %s, %s, %s, %s, %s, %s, clock_timestamp() + %s) ON CONFLICT (store, location) DO UPDATE SET
-               move_id = excluded.move_id, reclaimed_at = NULL, keep_until = excluded.keep_until""",
-        (NO_MOVE, unit.dataset, unit.begin, store, location, size_bytes, now, kept),
-    )
-
-
-def set_reclaimed(connection: Connection, store: str, location: str, *, is_gone: bool) -> None:
-    """Record whether a superseded copy has been destroyed."""
-    statement = """UPDATE tiering.trash SET reclaimed_at = CASE WHEN %s THEN clock_timestamp() END
-                   WHERE store = %s AND location = %s"""
-    execute(connection, statement, (is_gone, store, location))
-
-
-def forget_trash(connection: Connection, store: str, location: str) -> None:
-    """Take a copy out of the trash, because it is authoritative again."""
-    execute(connection, "DELETE FROM tiering.trash WHERE store = %s AND location = %s", (store, location))
-
-
 def trash_tables(connection: Connection) -> set[str]:
     """List the tables in the trash schema."""
     statement = "SELECT tablename FROM pg_tables WHERE schemaname = 'tier_trash'"
@@ -162,11 +87,6 @@ def forget_lake_table(connection: Connection, dataset: str) -> None:
     """Remove a dataset's Iceberg table from the catalog. No data file is touched."""
     statement = "DELETE FROM tiering.iceberg_tables WHERE table_namespace = 'lake' AND table_name = %s"
     execute(connection, statement, (dataset,))
-
-
-def new_move_id(connection: Connection) -> int:
-    """Draw a move id, to make a name unique."""
-    return int(fetch_value(connection, "SELECT nextval(pg_get_serial_sequence('tiering.move', 'move_id'))"))
 
 
 def count_rows(connection: Connection, table: str, where: sql.Composable | None = None) -> int:

@@ -9,13 +9,23 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
+from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.stores.ports import RestoreState
-from tiering.stores.postgres.connection import execute, fetch
+from tiering.stores.postgres.connection import execute, fetch, identifier
 
 _COLUMNS = """bucket, object_key, dataset, begin_at, etag, size_bytes, created_at, storage_class, restore_state,
     restore_asked_at, restore_ready_at, restore_until"""
+
+_LOCATIONS = (
+    ("tiering.unit", "location"),
+    ("tiering.trash", "location"),
+    ("tiering.joined", "location"),
+    ("tiering.move", "source"),
+    ("tiering.move", "target"),
+    ("tiering.erasure_place", "place"),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,3 +131,13 @@ def forget_objects(connection: Connection, bucket: str, keys: Iterable[str]) -> 
     """Delete the records of objects that were deleted or overwritten."""
     statement = "DELETE FROM tiering.object WHERE bucket = %s AND object_key = ANY(%s)"
     execute(connection, statement, (bucket, list(keys)))
+
+
+def relocate(connection: Connection, old: str, new: str) -> None:
+    """Rewrite every location of a lake object from one bucket to another."""
+    names = {"old": f"s3://{old}/lake/", "new": f"s3://{new}/lake/", "old_bucket": old, "new_bucket": new}
+    statement = sql.SQL("UPDATE {0} SET {1} = replace({1}, %(old)s, %(new)s) WHERE starts_with({1}, %(old)s)")
+    for table, column in _LOCATIONS:
+        execute(connection, statement.format(identifier(table), sql.Identifier(column)), names)
+    execute(connection, "UPDATE tiering.joined SET parts = replace(parts::text, %(old)s, %(new)s)::text[]", names)
+    execute(connection, "UPDATE tiering.object SET bucket = %(new_bucket)s WHERE bucket = %(old_bucket)s", names)

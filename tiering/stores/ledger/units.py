@@ -84,7 +84,7 @@ class Ledger:
         )
         # Check the unit only now, in a snapshot newer than the insert: a move whose commit has just made the insert
         # possible has also changed the unit.
-        if inserted and not _fits(move, next(iter(units(connection, unit.dataset, unit.begin)), None)):
+        if inserted and not _fits(move, read_unit(connection, unit)):
             execute(connection, "DELETE FROM tiering.move WHERE move_id = %s", inserted)
         move_id = fetch_value(
             connection,
@@ -431,6 +431,11 @@ def units(
         {"dataset": dataset, "begin": begin, "fingerprints": fingerprints},
     )
     return [unit_record(dataset, row) for row in rows]
+
+
+def read_unit(connection: Connection, unit: Unit) -> UnitRecord | None:
+    """Read a unit's record, of any generation, in the caller's snapshot; None while it is hot."""
+    return next(iter(units(connection, unit.dataset, unit.begin)), None)
 
 
 def unit_record(dataset: str, row: Sequence[Any]) -> UnitRecord:

@@ -11,8 +11,10 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
+from tiering import errors
 from tiering.model import Dataset, Tier, Unit
 from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.units import units
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch, lock_name
 from tiering.stores.warm.native import WarmTables
@@ -95,3 +97,14 @@ def forget_copy(connection: Connection, warm: WarmTables, dataset: Dataset, begi
         if partitions.exists(connection, copy.location):
             trash = partitions.trash_table(copy.unit, 0, "copy")
             partitions.drop(connection, warm.take(connection, dataset, copy.as_warm, trash))
+
+
+def require_unit_unchanged(connection: Connection, record: UnitRecord) -> None:
+    """Raise CommitConflict if the unit has changed, or another run has created its copy meanwhile.
+
+    The caller holds the copy's lock, which a move that changes the unit also takes first.
+    """
+    unit = record.unit
+    is_made = any(copy.unit == unit for copy in list_copies(connection, unit.dataset, unit.begin))
+    if is_made or units(connection, unit.dataset, unit.begin) != [record]:
+        raise errors.CommitConflict("rehydrate", str(unit), "the unit changed meanwhile", "Run it again.")

@@ -1,4 +1,4 @@
-"""The ledger's records of retentions and unusual expiries. Functions join the caller's transaction."""
+"""The ledger's records of unusual expiries. Functions join the caller's transaction."""
 
 from __future__ import annotations
 
@@ -8,43 +8,23 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.plan.expiry import ExpiryRun, RecordedRetention
-from tiering.policy.spans import parse_span
 from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.postgres.connection import execute, fetch, fetch_one
+from tiering.stores.postgres.connection import execute, fetch
 
 _EXPIRIES = "dataset = %(dataset)s AND transition = 'expire' AND NOT details ?| array['undone', 'accepted']"
 _AT = "coalesce((details->>'expired_at')::timestamptz, planned_at)"
 _IS_OPEN = "state NOT IN ('COMMITTED', 'RECLAIMED')"
 
 
-def read_retention(connection: Connection, dataset: str) -> RecordedRetention | None:
-    """Read a dataset's recorded retention; None if there is no record yet."""
-    statement = "SELECT usual, shorter, shortened_at FROM tiering.retention WHERE dataset = %s"
-    row = fetch_one(connection, statement, (dataset,))
-    return RecordedRetention(row[0] and parse_span(row[0]), row[1] and parse_span(row[1]), row[2]) if row else None
-
-
-def put_retention(connection: Connection, dataset: str, known: RecordedRetention) -> None:
-    """Record a dataset's retention."""
-    execute(
-        connection,
-        """INSERT INTO tiering.retention VALUES (%s, %s, %s, %s) ON CONFLICT (dataset) DO UPDATE SET
-               usual = excluded.usual, shorter = excluded.shorter, shortened_at = excluded.shortened_at""",
-        (dataset, known.usual and str(known.usual), known.shorter and str(known.shorter), known.shortened_at),
-    )
-
-
-def recent(connection: Connection, dataset: str, since: datetime) -> list[ExpiryRun]:
-    """List the runs that have expired units, oldest first. Late rows, and accepted or undone expiries, do not count."""
-    rows = fetch(
+def recent(connection: Connection, dataset: str, since: datetime) -> list[tuple[datetime, int, int]]:
+    """List (time, units, rows) of each run, oldest first. Late rows, and accepted or undone expiries, do not count."""
+    return fetch(
         connection,
         f"""SELECT {_AT}, count(*), sum(row_count)::bigint FROM tiering.move
             WHERE {_EXPIRIES} AND NOT {_IS_OPEN} AND {_AT} >= %(since)s
               AND details->'before'->>'tier' IS DISTINCT FROM 'expired' GROUP BY 1 ORDER BY 1""",
         {"dataset": dataset, "since": since},
     )
-    return [ExpiryRun(*row) for row in rows]
 
 
 def note_open(connection: Connection, dataset: str, details: MoveDetails) -> None:

@@ -1,0 +1,49 @@
+"""What an erasure needs from a kind of dataset. The lake is the same for all kinds (lake.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from typing import Protocol
+
+from tiering.erasure.documents import DocumentErasure
+from tiering.erasure.plan import DataSubject, PersonRows, Spared
+from tiering.erasure.stores.ledger import RunningErasure
+from tiering.erasure.tables import TableErasure
+from tiering.model import Dataset, Form, Unit
+from tiering.stores.opening import Stores
+
+
+class ErasureEffects(Protocol):
+    """Finds and erases a person in the hot and warm stores."""
+
+    def find(self, stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
+        """Find the places that contain the person's rows, and count them per unit."""
+
+    def subjects(self, stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
+        """Yield the subject values of each place, with the earliest time of their rows."""
+
+    def times_after(
+        self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
+    ) -> Iterator[datetime]:
+        """Yield the times of the person's rows in these places that are dated after `until`."""
+
+    def erase(
+        self,
+        stores: Stores,
+        dataset: Dataset,
+        places: Sequence[PersonRows],
+        person: DataSubject,
+        erasure: RunningErasure,
+        spared: Spared,
+        actor: str,
+    ) -> None:
+        """Erase the person from these places, except in the spared time ranges."""
+
+    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
+        """Tell the hot store that a unit without rows has left the ledger."""
+
+
+def effects_of(dataset: Dataset) -> ErasureEffects:
+    """Choose the effects for a dataset that has a data subject."""
+    return DocumentErasure() if dataset.form is Form.DOCUMENTS else TableErasure()

@@ -1,0 +1,97 @@
+"""Load the warm or cold copy of a table's unit into a PostgreSQL table.
+
+Columns that the copy predates get their initial defaults. A lake file's hash is checked before anything is loaded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from typing import IO
+
+import pyarrow as pa
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.lifecycle.lake.lake_file import fetched
+from tiering.lifecycle.schema.columns import aligner, recorded_fingerprint, warm_columns
+from tiering.model import Column, Dataset, Fingerprint, Tier
+from tiering.stores.arrow.types import columns_in
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.opening import Stores
+from tiering.stores.parquet.file import read_parquet_batches
+from tiering.stores.postgres import copy as pgcopy
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import execute_format, identifier, mapped
+from tiering.stores.postgres.fingerprint import fingerprint
+
+RequireEqual = Callable[[Fingerprint, Fingerprint], None]
+"""Raises the operation's own error unless the expected fingerprint equals the loaded one."""
+RowFilter = Callable[[pa.RecordBatch], pa.RecordBatch]
+
+
+@dataclass(frozen=True, slots=True)
+class ColdCopy:
+    """A unit's downloaded lake file."""
+
+    dataset: Dataset
+    columns: tuple[Column, ...]
+    file: IO[bytes]
+    recorded: Fingerprint | None
+
+    def load(self, connection: Connection, table: str, require_equal: RequireEqual) -> None:
+        """Fill an empty table, and compare it with the fingerprint that was recorded at the export."""
+        self.load_part(connection, table)
+        if self.recorded is not None:
+            expected, compared = recorded_fingerprint(self.file, self.recorded, self.columns)
+            loaded = fingerprint(connection, identifier(table), compared, self.dataset.key, expected.version)
+            require_equal(expected, loaded)
+
+    def load_part(self, connection: Connection, table: str, narrow: RowFilter = lambda batch: batch) -> None:
+        """Load some rows or columns for a lookup. A part has no fingerprint, so it must never replace the copy."""
+        in_file = columns_in(self.file, self.columns)
+        defaults = {column.name: column.initial_default for column in self.columns if column not in in_file}
+        for name, _, _ in partitions.described_columns(connection, table):
+            if name in defaults:
+                statement = "ALTER TABLE {} ALTER {} SET DEFAULT {}"
+                execute_format(connection, statement, table, sql.Identifier(name), sql.Literal(defaults[name]))
+        pgcopy.write_rows(connection, identifier(table), in_file, map(narrow, read_parquet_batches(self.file, in_file)))
+
+
+@dataclass(frozen=True, slots=True)
+class WarmCopy:
+    """A unit's rows in the warm database, on a connection of their own."""
+
+    dataset: Dataset
+    columns: tuple[Column, ...]
+    source: Connection
+    relation: sql.Composable
+
+    def load(self, connection: Connection, table: str, require_equal: RequireEqual) -> None:
+        """Fill an empty table, and compare it with the fingerprint of the warm rows."""
+        pgcopy.stream_table(self.source, self.relation, connection, identifier(table), self.columns)
+        expected = fingerprint(self.source, self.relation, self.columns, self.dataset.key)
+        self.source.rollback()  # at once, because the caller may detach the warm table next
+        require_equal(expected, fingerprint(connection, identifier(table), self.columns, self.dataset.key))
+
+    def load_part(self, connection: Connection, table: str, narrow: RowFilter = lambda batch: batch) -> None:
+        """Load some rows or columns for a lookup."""
+        batches = pgcopy.read_batches(self.source, self.relation, self.columns)
+        pgcopy.write_rows(connection, identifier(table), self.columns, map(narrow, batches))
+
+
+@contextmanager
+def open_stored_unit(
+    stores: Stores, dataset: Dataset, record: UnitRecord, columns: tuple[Column, ...]
+) -> Iterator[ColdCopy | WarmCopy]:
+    """Open a unit's copy to load these columns; NotFound if it has moved."""
+    if record.tier is Tier.COLD:
+        with fetched(stores, record) as file:
+            yield ColdCopy(dataset, columns, file, record.fingerprint)
+        return
+    with closing(stores.warm.connect(f"read {record.unit}")) as source, mapped("read", str(record.unit)):
+        parent = partitions.warm_parent(dataset.name)
+        execute_format(source, "LOCK TABLE ONLY {}, {} IN ACCESS SHARE MODE", parent, record.location)
+        relation = stores.warm_tables.relation(source, dataset, record, warm_columns(source, dataset.name))
+        yield WarmCopy(dataset, columns, source, aligner(source, parent, columns)(relation))

@@ -1,0 +1,208 @@
+"""Take a unit from its mover, and change its moves and its record from outside their steps.
+
+Deletes, erasures, undos, untiers and reconciliations do so. Functions join the caller's transaction.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Sequence
+from dataclasses import astuple
+from datetime import datetime
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.model import State, Transition, Unit
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
+from tiering.stores.ledger.units import LEASE_SPACE, read_unit
+from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
+
+_OPEN = [str(state) for state in OPEN_STATES]
+
+
+def take_unit(connection: Connection, unit: Unit, operation: str) -> int | None:
+    """Keep a unit from moving until the transaction ends, and return the id of its open move; LeaseHeld if it runs."""
+    move_id = block_moves(connection, unit, operation)
+    if move_id:
+        take_leases(connection, unit, [move_id], operation)
+    return move_id
+
+
+def block_moves(connection: Connection, unit: Unit, operation: str) -> int | None:
+    """Keep schedulers from opening a move of the unit until the transaction ends. Return the id of its open move.
+
+    An open move cannot advance meanwhile. Otherwise a row that is inserted and deleted again makes a scheduler wait on
+    the unique index of open moves; afterwards it checks whether its plan still fits the unit.
+    """
+    placeholder = fetch_one(
+        connection,
+        """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state)
+           VALUES (%s, %s, %s, 1, 'merge', 'PLANNED') ON CONFLICT DO NOTHING RETURNING move_id""",
+        (unit.dataset, unit.begin, unit.end),
+    )
+    if placeholder:
+        execute(connection, "DELETE FROM tiering.move WHERE move_id = %s", placeholder)
+        return None
+    statement = "SELECT move_id FROM tiering.move WHERE dataset = %s AND begin_at = %s AND state = ANY(%s) FOR UPDATE"
+    move_id = fetch_value(connection, statement, (unit.dataset, unit.begin, _OPEN))
+    if move_id is None:
+        raise errors.CommitConflict(operation, unit.name, "a move has just finished", "Run it again.")
+    return int(move_id)
+
+
+def take_leases(connection: Connection, unit: Unit, move_ids: Sequence[int], operation: str = "undo") -> None:
+    """Hold the leases of a unit's moves until the transaction ends; LeaseHeld if a run has one."""
+    statement = "SELECT bool_and(pg_try_advisory_xact_lock(%s, id)) FROM unnest(%s::int[]) AS id"
+    if fetch_value(connection, statement, (LEASE_SPACE, list(move_ids))) is False:
+        raise errors.LeaseHeld(operation, unit.name, "a run is moving it", "Try again when that run has finished.")
+
+
+def lock_for_untier(connection: Connection, unit: Unit) -> UnitRecord | None:
+    """Keep moves, deletes and erasures from changing a unit until the transaction ends, and return its record."""
+    if block_moves(connection, unit, "untier"):
+        raise errors.LeaseHeld("untier", unit.name, "rows are being deleted from it", "Run it again.")
+    statement = "SELECT FROM tiering.unit WHERE dataset = %s AND begin_at = %s FOR UPDATE"
+    execute(connection, statement, (unit.dataset, unit.begin))
+    return read_unit(connection, unit)
+
+
+def _take_moves(
+    connection: Connection, condition: str, arguments: Sequence[object], operation: str, hint: str
+) -> list[int]:
+    """Hold the leases of the moves that satisfy a condition, and return their ids."""
+    statement = f"SELECT move_id, lease_owner FROM tiering.move WHERE {condition} ORDER BY move_id"
+    owners = dict(fetch(connection, statement, arguments))
+    for move_id, owner in owners.items():
+        if not fetch_value(connection, "SELECT pg_try_advisory_xact_lock(%s, %s)", (LEASE_SPACE, move_id)):
+            raise errors.LeaseHeld(operation, f"move {move_id}", f"held by {owner}", hint)
+    return list(owners)
+
+
+def reset_move(connection: Connection, move_id: int, quarantine_problem: str | None = None) -> None:
+    """Make an open move, whose lease the transaction holds, validate and copy its rows again."""
+    statement = """UPDATE tiering.move SET lease_epoch = lease_epoch + 1, details = details - 'checked',
+                          state = CASE WHEN state IN ('COPIED', 'VERIFIED') THEN 'SEALED' ELSE state END,
+                          problem = CASE WHEN %(problem)s IS NULL THEN problem
+                                         WHEN state = 'QUARANTINED' THEN %(problem)s ELSE '' END
+                   WHERE move_id = %(move_id)s"""
+    execute(connection, statement, {"move_id": move_id, "problem": quarantine_problem})
+
+
+def reset_for_erasure(connection: Connection, dataset: str, begin: datetime) -> None:
+    """Take and reset a unit's begun move, whose copy still has the person's rows; LeaseHeld if a run has it."""
+    begun = "dataset = %s AND begin_at = %s AND state IN ('SEALED', 'COPIED', 'VERIFIED', 'QUARANTINED')"
+    for move_id in _take_moves(connection, begun, (dataset, begin), "erase", "Try again when it has finished."):
+        reset_move(connection, move_id, "stopped by an erasure: release it")
+
+
+def restart_moves(connection: Connection, datasets: Collection[str]) -> None:
+    """Send the open moves back to their first step, and leave the sources of committed moves where they are.
+
+    The copies that these moves have made or verified may no longer exist. A quarantine stays in force.
+
+    Raises:
+        LeaseHeld: a run is still working on one of them.
+    """
+    wanted = "dataset = ANY(%s) AND (state = ANY(%s) OR details->>'unsettled' = 'true')"
+    arguments = (list(datasets), _OPEN)
+    _take_moves(connection, wanted, arguments, "reconcile", "Run it again when that step has ended.")
+    execute(
+        connection,
+        f"""UPDATE tiering.move SET lease_epoch = lease_epoch + 1, changed_at = clock_timestamp(),
+                state = CASE WHEN state IN ('SEALED', 'COPIED', 'VERIFIED') THEN 'PLANNED' ELSE state END,
+                details = CASE state WHEN 'COMMITTED' THEN details - 'unsettled'
+                                     WHEN 'QUARANTINED' THEN details - 'checked' || '{{"quarantined_at": "PLANNED"}}'
+                                     ELSE '{{}}' END
+            WHERE {wanted}""",
+        arguments,
+    )
+
+
+def new_move_id(connection: Connection) -> int:
+    """Draw a move id, to make a name or a number unique. Ids are never reused, not even after a restore."""
+    return int(fetch_value(connection, "SELECT nextval(pg_get_serial_sequence('tiering.move', 'move_id'))"))
+
+
+def insert_move(
+    connection: Connection, unit: Unit, transition: Transition, state: State, source: str, details: MoveDetails
+) -> MoveRecord:
+    """Record a move that was requested instead of planned. The caller has called `block_moves`."""
+    move_id = fetch_value(
+        connection,
+        """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state, source, details)
+           VALUES (%s, %s, %s, %s, %s, %s, %s, %s) RETURNING move_id""",
+        (*astuple(unit), transition, state, source, json.dumps(details.to_json())),
+    )
+    return MoveRecord(move_id, unit, transition, state, source, "", details, 0, 0, 0, 0, {}, "", "", 0)
+
+
+def mark_undone(connection: Connection, move_ids: Sequence[int], generation: int) -> None:
+    """Record that moves were undone, and the unit's generation afterwards. An open move ends without a commit."""
+    details = MoveDetails(undone_generation=generation, has_unretired_source=None)
+    execute(
+        connection,
+        """UPDATE tiering.move SET details = details || %s::jsonb, lease_epoch = lease_epoch + 1,
+                  state = CASE WHEN state = ANY(%s) THEN 'RECLAIMED' ELSE state END, changed_at = clock_timestamp()
+           WHERE move_id = ANY(%s)""",
+        (json.dumps(details.to_json()), _OPEN, list(move_ids)),
+    )
+    execute(connection, "UPDATE tiering.trash SET keep_until = NULL WHERE move_id = ANY(%s)", (list(move_ids),))
+
+
+def end_history(connection: Connection, unit: Unit) -> None:
+    """Mark the moves that took a unit away as undone. If it leaves again, its tables get the same names again."""
+    statement = """SELECT move_id FROM tiering.move WHERE dataset = %s AND begin_at = %s
+                   AND transition NOT IN ('delete', 'untier') AND NOT details ? 'undone'"""
+    mark_undone(connection, [move_id for (move_id,) in fetch(connection, statement, (unit.dataset, unit.begin))], 1)
+
+
+def mark_given_back(connection: Connection, move: MoveRecord) -> None:
+    """Record that the rows which a delete took from a unit have been given back."""
+    statement = """UPDATE tiering.move SET details = details || '{"given_back": true}'
+                   WHERE dataset = %s AND begin_at = %s AND details->'delete' = to_jsonb(%s::bigint)"""
+    execute(connection, statement, (move.unit.dataset, move.unit.begin, move.details.delete_number))
+
+
+def has_unsettled(connection: Connection, unit: Unit) -> bool:
+    """Return whether a committed move of the unit has yet to remove its source documents."""
+    statement = """SELECT EXISTS (SELECT FROM tiering.move WHERE dataset = %s AND begin_at = %s
+                                  AND state = 'COMMITTED' AND details->>'unsettled' IS NOT NULL)"""
+    return bool(fetch_value(connection, statement, (unit.dataset, unit.begin)))
+
+
+def cancel_move(connection: Connection, unit: Unit) -> None:
+    """Forget a unit's open move, which was planned for another state of the unit.
+
+    The move of a delete has trash before its commit. That is left to the sweep, like the trash of an unknown move.
+    """
+    statement = """WITH forgotten AS (DELETE FROM tiering.move WHERE dataset = %s AND begin_at = %s AND state = ANY(%s)
+                                      RETURNING move_id)
+                   UPDATE tiering.trash SET move_id = 0 WHERE move_id IN (TABLE forgotten)"""
+    execute(connection, statement, (unit.dataset, unit.begin, _OPEN))
+
+
+def forget_unit(connection: Connection, unit: Unit) -> None:
+    """Remove the record of a unit that is hot again."""
+    execute(connection, "DELETE FROM tiering.unit WHERE dataset = %s AND begin_at = %s", (unit.dataset, unit.begin))
+
+
+def delete_unit(connection: Connection, unit: Unit) -> None:
+    """Delete an empty unit from the ledger, with its open move, which could never finish."""
+    cancel_move(connection, unit)
+    forget_unit(connection, unit)
+
+
+def recount_unit(connection: Connection, unit: Unit, row_count: int) -> None:
+    """Set a warm unit's document count and clear its outdated fingerprint."""
+    if row_count == 0:
+        delete_unit(connection, unit)
+        return
+    execute(
+        connection,
+        """UPDATE tiering.unit SET row_count = %s, fingerprint = NULL, changed_at = clock_timestamp(),
+                  size_bytes = size_bytes * %s / greatest(row_count, 1)
+           WHERE dataset = %s AND begin_at = %s AND tier = 'warm'""",
+        (row_count, row_count, unit.dataset, unit.begin),
+    )
