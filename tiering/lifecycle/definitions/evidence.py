@@ -12,10 +12,8 @@ from dataclasses import replace
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.schema.columns import read_layout, recorded_fingerprint
 from tiering.model import Dataset, LakeColumn, StorageClass, Tier
 from tiering.model.definition import Definition, PinnedColumn
-from tiering.stores.arrow.types import columns_in, fields_in
 from tiering.stores.bson.columns import TIME_FIELD_ID
 from tiering.stores.ledger.columns import known_columns, table_with, tagged_columns, without_timeline
 from tiering.stores.ledger.definitions import count_dependent_units
@@ -76,7 +74,10 @@ def _readable_units(stores: Stores, dataset: Dataset) -> list[UnitRecord]:
 
 def _has_other_fingerprint(stores: Stores, dataset: Dataset) -> bool:
     """Return whether the smallest lake file was fingerprinted with another key than the policy's."""
-    from tiering.stores.parquet.file import read_parquet_batches  # deferred, as this is rarely needed
+    # Deferred: planning must not import Arrow.
+    from tiering.lifecycle.schema.columns import read_layout, recorded_fingerprint
+    from tiering.stores.arrow.types import columns_in
+    from tiering.stores.parquet.file import read_parquet_batches
     from tiering.stores.postgres.fingerprint import fingerprint_batches
 
     records = [record for record in _readable_units(stores, dataset) if record.fingerprint and record.row_count]
@@ -100,6 +101,8 @@ def recover_documents(stores: Stores, dataset: Dataset, present: Definition) -> 
         if not count_dependent_units(connection, dataset.name, in_lake=False, all_trash=False):
             return present
     for record in _readable_units(stores, dataset)[-1:]:
+        from tiering.stores.arrow.types import fields_in  # planning must not import Arrow
+
         try:
             with stores.objects.open(stores.key(record.location)) as file:
                 return replace(present, time_column=PinnedColumn(fields_in(file)[TIME_FIELD_ID].name))
